@@ -10,6 +10,7 @@ import sys
 import time
 
 from benchmarks.outbox_stage import CHUNK, job_event, tenant_names
+from outbox_core.events.store.log import MongoEventLog
 from tasks import outbox
 
 
@@ -22,7 +23,7 @@ def append(tenant: str, first: int, count: int, rules: int) -> None:
 def main() -> None:
     tenants, rules = tenant_names(int(sys.argv[1])), int(sys.argv[2])
     # Connected before it is measured.
-    outbox.tenant(tenants[0]).log.head()
+    outbox.tenant(tenants[0]).part(MongoEventLog).head()
     print("ready", flush=True)
     for line in sys.stdin:
         first, count, *named = line.split()

@@ -20,6 +20,7 @@ from benchmarks.cases.erasure import measure_command
 from benchmarks.figures import number, percentile
 from benchmarks.outbox_stage import OutboxStage, outbox_stage, tenant_names
 from outbox_core.dev import Supervisor
+from outbox_core.engine.store.audit import MongoAuditLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -90,7 +91,7 @@ def _kill_and_repeat(stage: OutboxStage, options: Sequence[str]) -> None:
     midway = stage.outbox.tenant(sorted(_TENANTS)[len(_TENANTS) // 2])
     with subprocess.Popen(command, env=stage.environment) as process:
         try:
-            wait_for(lambda: midway.audit.rows() or process.poll() is not None)
+            wait_for(lambda: midway.part(MongoAuditLog).rows() or process.poll() is not None)
         finally:
             process.kill()
     if process.returncode >= 0:

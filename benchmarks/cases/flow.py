@@ -11,6 +11,7 @@ from benchmarks.bench import Bench, Case, Outcome, Table, interleaved
 from benchmarks.figures import Spread, ratios
 from benchmarks.jobs import FLOW_BOTS, KEYS, RATE
 from benchmarks.outbox_stage import CHUNK, OutboxStage, outbox_stage
+from outbox_core.events.store.undrained import MongoUndrained
 
 TENANT = "flow"
 _TIMEOUT_S = 300
@@ -35,7 +36,7 @@ def _run(stage: OutboxStage, bot: str, jobs: int, seconds: float = 0) -> float:
     effects = stage.database["trigger_effects"]
     live = {"queue": {"$in": [None, "#limit:limited"]}, "tenant_id": TENANT, "state": {"$in": ["pending", "claimed"]}}
     while (
-        stage.outbox.store.maintenance.undrained_tenants("", 1)
+        stage.outbox.store.part(MongoUndrained).undrained_tenants("", 1)
         or (bot == "ordered" and effects.find_one({"tenant_id": TENANT, "state": "blocked"}, hint="blocked"))
         or effects.find_one(live, hint="queued")
     ):

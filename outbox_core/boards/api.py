@@ -16,6 +16,7 @@ from outbox_core.boards.changes import (
     require_column_of,
 )
 from outbox_core.boards.model import Binding, Board, Card, with_labels
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.boards.validation import (
     MAX_BODY_CHARS,
     MAX_NAME_CHARS,
@@ -32,15 +33,16 @@ from outbox_core.boards.validation import (
 from outbox_core.common.ids import Id, as_id, fitting_id, require_id
 from outbox_core.engine.model.effect import STATE_DELETE, STATE_RENAME, WATCHDOG
 from outbox_core.errors import BoardNotFoundError, InvalidInputError
+from outbox_core.events.store.log import MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from outbox_core.boards.changes import CardChanged, ColumnChanged, Decision
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 
 MAX_LISTED = 10_000
@@ -64,24 +66,24 @@ class Boards:
     changes if a call raises InvalidInputError, BoardNotFoundError or CardNotFoundError.
     """
 
-    def __init__(self, store: TenantStore, runtime: Runtime) -> None:
+    def __init__(self, store: Tenant, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
 
     def board(self, board_id: Id) -> Board:
         """Return a board."""
-        return self._store.boards.get(_board(board_id))
+        return self._store.part(MongoBoards).get(_board(board_id))
 
     def card(self, card_id: Id) -> Card:
         """Return a card, even if it is deleted."""
-        return self._store.cards.get(_card(card_id))
+        return self._store.part(MongoCards).get(_card(card_id))
 
     def cards(self, board_id: Id, *, after: str = "", limit: int = 100) -> Sequence[Card]:
         """Return a board's cards with ids above `after`, in id order, excluding deleted and archived cards."""
         value: object = limit
         if not isinstance(value, int) or not 1 <= value <= MAX_LISTED:
             raise InvalidInputError(f"limit must be a number from 1 to {MAX_LISTED:,}, not {limit!r:.40}")
-        return self._store.cards.listed(_board(board_id), after=_card(after), limit=limit)
+        return self._store.part(MongoCards).listed(_board(board_id), after=_card(after), limit=limit)
 
     def create_board(self, board_id: Id, columns: Iterable[str]) -> Board:
         """Create a board with the columns in the given order. Idempotent if it has these columns."""
@@ -93,9 +95,9 @@ class Boards:
 
         def body(transaction: OutboxTransaction) -> Board:
             try:
-                found = self._store.boards.get(board.board_id, transaction.transaction)
+                found = self._store.part(MongoBoards).get(board.board_id, transaction.transaction)
             except BoardNotFoundError:
-                return self._store.boards.put(board, transaction.transaction)
+                return self._store.part(MongoBoards).put(board, transaction.transaction)
             if found.columns != board.columns:
                 raise InvalidInputError(
                     f"board {board.board_id!r} already exists; its columns are {', '.join(found.columns)}"
@@ -120,10 +122,10 @@ class Boards:
 
     def _set_binding(self, board_id: str, binding: Binding | None) -> Board:
         def body(transaction: OutboxTransaction) -> Board:
-            board = self._store.boards.get(board_id, transaction.transaction)
+            board = self._store.part(MongoBoards).get(board_id, transaction.transaction)
             if board.binding == binding:
                 return board
-            return self._store.boards.put(replace(board, binding=binding), transaction.transaction)
+            return self._store.part(MongoBoards).put(replace(board, binding=binding), transaction.transaction)
 
         return change_board(self._store, self._runtime, body)
 
@@ -203,7 +205,7 @@ class Boards:
         def decide(card: Card | None, transaction: Transaction) -> Decision:
             if card is not None:
                 raise InvalidInputError(f"card {card_id!r} already exists{'; it is deleted' if card.gone else ''}")
-            board = self._store.boards.get(draft.board, transaction)
+            board = self._store.part(MongoBoards).get(draft.board, transaction)
             state = enter_column(self._store, board, column, transaction)
             return replace(draft, card_id=card_id, state=state, author=given.author), [CardEventDraft(action="created")]
 
@@ -229,7 +231,7 @@ class Boards:
                 raise InvalidInputError(f"card {card_id!r} is archived; restore it first")
             if not card.board:
                 raise InvalidInputError(f"card {card_id!r} is not on a board, so it cannot be moved")
-            board = self._store.boards.get(card.board, transaction)
+            board = self._store.part(MongoBoards).get(card.board, transaction)
             if card.state == column:
                 require_column_of(board, column)
                 return card, []
@@ -277,7 +279,9 @@ class Boards:
             card = require_card(stored, self._store.tenant_id, card_id)
             if card.archived_at is not None:
                 return card, []
-            return replace(card, archived_at=self._store.log.head().now), [CardEventDraft(action="archived")]
+            return replace(card, archived_at=self._store.part(MongoEventLog).head().now), [
+                CardEventDraft(action="archived")
+            ]
 
         return change_card(self._store, self._runtime, card_id, Cause(**cause), decide)
 
@@ -303,7 +307,7 @@ class Boards:
     def _column_to_restore(self, card: Card, transaction: Transaction) -> str:
         """Return a deleted card's column. Renaming or removing a column does not move deleted cards."""
         try:
-            board = self._store.boards.get(card.board, transaction)
+            board = self._store.part(MongoBoards).get(card.board, transaction)
         except BoardNotFoundError:
             return card.state
         if not board.columns:
@@ -321,7 +325,7 @@ class Boards:
             card = require_card(stored, self._store.tenant_id, card_id, deleted_too=True)
             if card.gone:
                 return card, []
-            return as_deleted(card, self._store.log.head().now), [CardEventDraft(action="deleted")]
+            return as_deleted(card, self._store.part(MongoEventLog).head().now), [CardEventDraft(action="deleted")]
 
         return change_card(self._store, self._runtime, card_id, Cause(**cause), decide)
 

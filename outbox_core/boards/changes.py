@@ -8,15 +8,19 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from outbox_core.boards.model import CARD_TYPE, Board
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import fitting_id
 from outbox_core.common.limits import MAX_COLUMN_CARDS, whole_milliseconds
 from outbox_core.common.redaction import redact_text
 from outbox_core.engine.model.effect import BOARD, Attributes, Snapshot
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import retry_transaction, write_with_event
 from outbox_core.observers.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
 from outbox_core.observers.observers import forbid_in_observer
+from outbox_core.observers.store.stream import MongoLifecycleStream
 from outbox_core.tasks.sending.unjoined import check_no_transaction
 
 if TYPE_CHECKING:
@@ -26,9 +30,9 @@ if TYPE_CHECKING:
     from outbox_core.boards.model import Card
     from outbox_core.boards.validation import Cause
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 
 _T = TypeVar("_T")
@@ -60,7 +64,7 @@ class CardChanged:
 
 
 def change_card(
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     card_id: str,
     cause: Cause,
@@ -87,7 +91,7 @@ def change_card(
         after, drafts = decide(before, transaction.transaction)
         if not drafts:
             return after, []
-        stored = store.cards.put(after, transaction.transaction)
+        stored = store.part(MongoCards).put(after, transaction.transaction)
         recorder.record(transaction, before, stored, cause.author, cause.reason)
         transaction.on_commit(recorder.notify)
         ids = [event_id, *(fitting_id(f"{event_id}.{draft.action}") for draft in drafts[1:])]
@@ -108,8 +112,8 @@ def change_card(
     return CardChanged(card_now, (once.duplicate_seq,))
 
 
-def _is_of_card(store: TenantStore, event_id: str, card_id: str) -> bool:
-    found = store.log.get([event_id]).get(event_id)
+def _is_of_card(store: Tenant, event_id: str, card_id: str) -> bool:
+    found = store.part(MongoEventLog).get([event_id]).get(event_id)
     return isinstance(found, Event) and found.attributes.subject == card_id
 
 
@@ -145,10 +149,10 @@ def snapshot_after(before: Card | None, after: Card, actor: str) -> Snapshot:
     )
 
 
-def stored_card(store: TenantStore, card_id: str, transaction: Transaction | None = None) -> Card | None:
+def stored_card(store: Tenant, card_id: str, transaction: Transaction | None = None) -> Card | None:
     """Return a card, even if it is deleted, or None if it does not exist."""
     try:
-        return store.cards.get(card_id, transaction)
+        return store.part(MongoCards).get(card_id, transaction)
     except CardNotFoundError:
         return None
 
@@ -169,7 +173,7 @@ class LifecycleRecorder:
     transaction because the stream counter blocks the tenant's other deletions.
     """
 
-    def __init__(self, store: TenantStore, runtime: Runtime) -> None:
+    def __init__(self, store: Tenant, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
         self._recorded: list[LifecycleEvent] = []
@@ -186,8 +190,8 @@ class LifecycleRecorder:
         forbid_in_observer(f"write {change.event_type}")
 
         def write(opened: Transaction) -> None:
-            event = self._store.stream.append(change, opened)
-            self._store.audit.record(event, by, redact_text(why), opened)
+            event = self._store.part(MongoLifecycleStream).append(change, opened)
+            self._store.part(MongoAuditLog).record(event, by, redact_text(why), opened)
             self._recorded.append(event)
 
         transaction.at_last(write)
@@ -238,7 +242,7 @@ class ColumnChanged:
 
 
 def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     board_id: str,
     column: str,
@@ -256,7 +260,7 @@ def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
     attempts: list[ColumnChanged] = []
 
     def body(transaction: OutboxTransaction) -> ColumnChanged:
-        board = store.boards.get(board_id, transaction.transaction)
+        board = store.part(MongoBoards).get(board_id, transaction.transaction)
         if attempts and attempts[-1].board.columns == board.columns:
             # An earlier attempt committed, but its response was lost.
             return ColumnChanged(board, attempts[-1].cards)
@@ -264,7 +268,7 @@ def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
         changed = replace(board, columns=decide(board))
         if changed == board:
             return ColumnChanged(board, 0)
-        cards = store.cards.in_column(board_id, column, transaction.transaction, MAX_COLUMN_CARDS + 1)
+        cards = store.part(MongoCards).in_column(board_id, column, transaction.transaction, MAX_COLUMN_CARDS + 1)
         if len(cards) > MAX_COLUMN_CARDS:
             raise InvalidInputError(
                 f"column {column!r} of board {board_id!r} holds more than {MAX_COLUMN_CARDS:,} cards, the most that "
@@ -276,9 +280,9 @@ def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
             )
         # Use new ids per attempt, or one that committed and was since reverted would make these events duplicates.
         operation = runtime.entropy.token()
-        attempts.append(ColumnChanged(store.boards.put(changed, transaction.transaction), len(cards)))
+        attempts.append(ColumnChanged(store.part(MongoBoards).put(changed, transaction.transaction), len(cards)))
         for card in cards:
-            moved = store.cards.put(replace(card, state=into), transaction.transaction)
+            moved = store.part(MongoCards).put(replace(card, state=into), transaction.transaction)
             event_id = fitting_id(f"{operation}.{card.card_id}")
             transaction.append_event(
                 _card_event(event_id, cause, CardEventDraft(action="moved", reason=reason), card, moved)
@@ -288,13 +292,13 @@ def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
     return change_board(store, runtime, body)
 
 
-def change_board(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
+def change_board(store: Tenant, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
     """Run the change of a board in a transaction of its own."""
     check_no_transaction(runtime, "boards", change="a board is changed")
     return retry_transaction(store, runtime, body)
 
 
-def enter_column(store: TenantStore, board: Board, column: str, transaction: Transaction) -> str:
+def enter_column(store: Tenant, board: Board, column: str, transaction: Transaction) -> str:
     """Return the column, or the board's first column for "". Raises BoardNotFoundError if it does not exist.
 
     Rewrites the unchanged board to force a conflict with a concurrent column rename, which would otherwise miss the
@@ -302,7 +306,7 @@ def enter_column(store: TenantStore, board: Board, column: str, transaction: Tra
     """
     entered = column or next(iter(board.columns), "")
     require_column_of(board, entered)
-    store.boards.put(board, transaction)
+    store.part(MongoBoards).put(board, transaction)
     return entered
 
 

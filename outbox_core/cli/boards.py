@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from outbox_core.boards.store.boards import MongoBoards
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import options_text, page_options, stacked, tenant_command
 from outbox_core.cli.output import (
@@ -72,7 +73,7 @@ def list_boards(*, tenant: str, as_json: bool) -> None:
     JSON: {"boards": [same as `add`, ...]}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        found = outbox.tenant(tenant).boards.all()
+        found = outbox.tenant(tenant).part(MongoBoards).all()
         if not found:
             say(f"tenant {tenant} has no boards yet")
     if as_json:

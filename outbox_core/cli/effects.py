@@ -23,6 +23,8 @@ from outbox_core.errors import DefinitiveError
 from outbox_core.operations.listing import list_effects
 from outbox_core.operations.masking import for_display
 from outbox_core.operations.tasks.lookup import find_task, with_all_steps
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -87,7 +89,7 @@ def list_command(*, tenant: str, state: str | None, sub_id: str | None, after: s
         page = list_effects(store, state=state, sub_id=sub_id, after=after, limit=limit)
         if not page.rows:
             warn_if_unknown_tenant(outbox, tenant)
-            if sub_id is not None and sub_id not in store.subscriptions.get([sub_id]):
+            if sub_id is not None and sub_id not in store.part(MongoSubscriptions).get([sub_id]):
                 say(f"tenant {tenant} has no subscription {sub_id!r}")
     found = [StoredEffect(document) for document in page.rows]
     next_after = page.next_after or None
@@ -146,7 +148,9 @@ def _find(outbox: Outbox, tenant: str | None, given: str) -> StoredEffect:
     """Return the stored effect with this effect id or task id."""
     first, *rest = split_key(given)
     if rest:
-        return StoredEffect(outbox.tenant(first if tenant is None else tenant).effects.get(given))
+        return StoredEffect(
+            outbox.tenant(first if tenant is None else tenant).part(MongoAdministeredEffects).get(given)
+        )
     effect = find_task(outbox.store, given, tenant)
     return StoredEffect(outbox.effect(effect.effect_id))
 

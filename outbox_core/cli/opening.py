@@ -13,12 +13,14 @@ from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.mongo.features import INDEX_PENDING, lacks_index
-from outbox_core.engine.store.store import driver_database
 from outbox_core.errors import ConfigurationError, TransientError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.handlers import import_from_here, load_bots, registry
 from outbox_core.outbox import Outbox
 from outbox_core.schema.steps import background_steps
 from outbox_core.settings import PREFIX, load_settings
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.telemetry.logs import set_up_logs
 
 if TYPE_CHECKING:
@@ -43,7 +45,7 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
     pause_log.addFilter(_is_error)  # The command prints the same itself.
     try:
         if needs_schema:
-            _check_schema(outbox.lifecycle if lifecycle else outbox.main_database)
+            _check_schema(outbox, outbox.lifecycle if lifecycle else outbox.main_database)
         yield outbox
     except TransientError as error:
         if lacks_index(error):
@@ -54,9 +56,9 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
         outbox.close()
 
 
-def _check_schema(database: LifecycleDatabase) -> None:
+def _check_schema(outbox: Outbox, database: LifecycleDatabase) -> None:
     """Commands are available whenever workers can run."""
-    if not background_steps().issuperset(database.maintenance.pending_schema()):
+    if not background_steps().issuperset(outbox.schema_of(database).pending_schema()):
         raise ConfigurationError(
             "the database schema is not up to date: run `outbox schema` first, "
             "or check that the OUTBOX_* variables name your workers' database"
@@ -70,7 +72,11 @@ def _is_error(record: logging.LogRecord) -> bool:
 def warn_if_unknown_tenant(outbox: Outbox, tenant: str) -> None:
     """Warn if the tenant has no data, since its name may be a typo."""
     store = outbox.tenant(tenant)
-    if not (store.log.head().last_seq or store.subscriptions.all() or store.effects.list(limit=1)):
+    if not (
+        store.part(MongoEventLog).head().last_seq
+        or store.part(MongoSubscriptions).all()
+        or store.part(MongoAdministeredEffects).list(limit=1)
+    ):
         say(f"tenant {tenant} has no events, subscriptions or calls yet")
 
 
@@ -132,7 +138,7 @@ def load_handlers(outbox: Outbox) -> None:
 
 def mongo_database(outbox: Outbox) -> Any:  # noqa: ANN401 - the driver's type
     """Return the driver's database, for the commands that administer MongoDB itself."""
-    return driver_database(outbox.store)
+    return outbox.store.database
 
 
 def subscription_tenant(outbox: Outbox, tenant: str | None, sub_id: str) -> str:
@@ -141,5 +147,5 @@ def subscription_tenant(outbox: Outbox, tenant: str | None, sub_id: str) -> str:
         return tenant
     if any(sub.sub_id == sub_id for sub in outbox.subscriptions(ALL_TENANTS)):
         return ALL_TENANTS
-    own = outbox.tenant(DEFAULT_TENANT).subscriptions.all()
+    own = outbox.tenant(DEFAULT_TENANT).part(MongoSubscriptions).all()
     return DEFAULT_TENANT if any(sub.sub_id == sub_id for sub in own) else ALL_TENANTS

@@ -16,6 +16,7 @@ from outbox_core.common.ids import is_id
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import DefinitiveError, InvalidInputError, ScheduleNotFoundError
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -130,7 +131,7 @@ def _remove_in_tenant(outbox: Outbox, schedule_id: str, tenant: str) -> None:
         of_task = outbox.task_schedule(schedule_id, tenant)
     except ScheduleNotFoundError:
         raise DefinitiveError(f"tenant {tenant} has no schedule {schedule_id!r}") from None
-    outbox.store.task_schedules.remove(of_task.schedule_id)
+    outbox.store.part(MongoTaskSchedules).remove(of_task.schedule_id)
 
 
 def _remove_without_tenant(outbox: Outbox, schedule_id: str) -> None:
@@ -146,7 +147,7 @@ def _remove_without_tenant(outbox: Outbox, schedule_id: str) -> None:
             f"and a task's schedule in tenant {of_task.tenant_id}; give --tenant. "
             "If that tenant has both, the schedule of events is removed first"
         )
-    outbox.store.task_schedules.remove(of_task.schedule_id)
+    outbox.store.part(MongoTaskSchedules).remove(of_task.schedule_id)
 
 
 def _remove_event_schedule(outbox: Outbox, schedule_id: str, tenant: str) -> bool:

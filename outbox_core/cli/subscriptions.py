@@ -29,6 +29,8 @@ from outbox_core.handlers import registry
 from outbox_core.operations.deliveries import endpoint_of
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 from outbox_core.subscriptions.declaring import remove_declared
+from outbox_core.subscriptions.store.declarations import MongoDeclarations
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import (
     check_handler,
     require_storable,
@@ -205,7 +207,7 @@ def list_subscriptions(*, tenant: str | None, as_json: bool) -> None:
     A webhook also has "endpoint": {"origin", "key"}.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        of_default = outbox.tenant(DEFAULT_TENANT).subscriptions.all() if tenant is None else ()
+        of_default = outbox.tenant(DEFAULT_TENANT).part(MongoSubscriptions).all() if tenant is None else ()
         tenant = ALL_TENANTS if tenant is None else tenant
         of_tenant = outbox.subscriptions(tenant)
         subs = [*of_default, *of_tenant]
@@ -298,7 +300,7 @@ def remove(*, tenant: str | None, sub_id: str, as_json: bool) -> None:
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         tenant = subscription_tenant(outbox, tenant, sub_id)
-        if tenant == ALL_TENANTS and sub_id in outbox.store.declarations.all():
+        if tenant == ALL_TENANTS and sub_id in outbox.store.part(MongoDeclarations).all():
             remove_declared(outbox.store, sub_id)
             existed = True
         else:

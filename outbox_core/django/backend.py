@@ -26,6 +26,8 @@ from outbox_core.tasks.sending.given_ids import generating_ids
 from outbox_core.tasks.serialization import decode_message, decode_outline
 from outbox_core.tasks.sql.rows import decode_row, texts_about
 from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -115,8 +117,8 @@ def _stored(app: Any, result_id: str) -> Any:
     if is_testing() and not (framework.current().has_kit or app.outbox.stores_directly):
         return None  # A test's calls stay in its database.
     store = app.outbox.store
-    for found in store.results.tasks([result_id]):
-        for effect in store.tenant(found.tenant_id).effects.stored([found.effect_id]).values():
+    for found in store.part(MongoResults).tasks([result_id]):
+        for effect in store.tenant(found.tenant_id).part(MongoAdministeredEffects).stored([found.effect_id]).values():
             if result := _result(app, result_id, effect.name, effect.message):
                 _describe(app, result, stored_task(effect, store.maintenance.now()))
                 return result

@@ -23,7 +23,7 @@ from outbox_core.tasks.sending.after_commit import PendingRows
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 
@@ -38,7 +38,7 @@ def detached(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _defer(connection: Any, store: MongoStore, runtime: Runtime, payloads: Sequence[str]) -> None:
+def _defer(connection: Any, store: Store, runtime: Runtime, payloads: Sequence[str]) -> None:
     if not connection.commit_on_exit:  # Django would not call the function at a manual commit.
         raise InvalidInputError("on SQLite and MySQL, calls in `atomic()` need autocommit; make them after `commit()`")
     connection.on_commit(PendingRows(store, runtime, payloads))

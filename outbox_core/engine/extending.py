@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.run.loop import Loop
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.engine.store.handles import EngineGroup, EngineTenants
+    from outbox_core.engine.store.store import Group, Stores
 
 
 @dataclass(slots=True, kw_only=True)
@@ -29,8 +29,8 @@ class Accepting:
 
     claim: Claim
     jobs: Sequence[Job]
-    stores: EngineTenants
-    group: EngineGroup | None
+    stores: Stores
+    group: Group | None
     """A store that serves all of the claim's tenants together. It is None outside a dispatcher."""
     pauses: Mapping[str, frozenset[Scope]]
     """The pauses of each tenant, as far as they have been read."""
@@ -72,17 +72,17 @@ class Kind(Protocol):
         """Return whether the job runs through `run_batch`."""
         return False
 
-    def run(self, stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Outcome | None:
+    def run(self, stores: Stores, runtime: EngineRuntime, job: Job) -> Outcome | None:
         """Run a job and return its outcome, or None if there is nothing to store."""
 
-    def run_batch(self, stores: EngineTenants, runtime: EngineRuntime, jobs: Sequence[Job]) -> Sequence[Outcome | None]:
+    def run_batch(self, stores: Stores, runtime: EngineRuntime, jobs: Sequence[Job]) -> Sequence[Outcome | None]:
         """Run the jobs of a batch together, and return an outcome for each."""
 
     def needs_transaction(self, finished: Finished) -> bool:  # noqa: ARG002 - for subclasses
         """Return whether `write_with` stores something with this outcome, which may be of any kind."""
         return False
 
-    def write_with(self, stores: EngineTenants, transaction: Transaction, finished: Sequence[Finished]) -> None:
+    def write_with(self, stores: Stores, transaction: Transaction, finished: Sequence[Finished]) -> None:
         """Store what must commit together with these outcomes, which may be of any kind."""
 
 

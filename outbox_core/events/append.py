@@ -19,6 +19,7 @@ from outbox_core.errors import EventConflictError, InvalidInputError, OutboxErro
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
 from outbox_core.events.staged_events import allocate_after_staged, stage_if_others_wait
+from outbox_core.events.store.log import MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -26,9 +27,9 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Entropy
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.store.model import Allocation
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +107,7 @@ def _as_data(data: object) -> Mapping[str, Any]:
     return data if isinstance(data, dict) else to_json(data, "data")  # NewEvent converts and copies a dict.
 
 
-def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> Sequence[Appended]:
+def append_events(store: Tenant, runtime: Runtime, events: Sequence[NewEvent]) -> Sequence[Appended]:
     """Append events in order, outside a transaction, with one block of sequence numbers.
 
     Returns one `Appended` per event once it is majority-committed. An id that is already in the log, or repeated in
@@ -119,17 +120,17 @@ def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEven
         return _append(store, runtime, traced(events, carrier), allocate, data_bytes)
 
 
-def publish_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> None:
+def publish_events(store: Tenant, runtime: Runtime, events: Sequence[NewEvent]) -> None:
     """Like `append_events`. Nobody waits for the numbers, so the events may be staged behind those that are."""
-    if not store.log.has_staged:
+    if not store.part(MongoEventLog).has_staged:
         append_events(store, runtime, events)
     elif not stage_if_others_wait(store, runtime, events):
         data_bytes = sum(json_bytes(dict(event.data), "data") for event in events)
-        _append(store, runtime, events, store.log.allocate, data_bytes)
+        _append(store, runtime, events, store.part(MongoEventLog).allocate, data_bytes)
 
 
 def _append(
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     events: Sequence[NewEvent],
     allocate: Callable[..., Allocation],
@@ -157,12 +158,12 @@ def _is_one_small_command(count: int, data_bytes: int) -> bool:
     return count == 1 or (count <= MAX_COMMAND_ROWS and data_bytes <= DEFAULT_EVENT_BYTES)
 
 
-def _insert(store: TenantStore, runtime: Runtime, events: list[Event], deadline: float) -> dict[str, Appended]:
+def _insert(store: Tenant, runtime: Runtime, events: list[Event], deadline: float) -> dict[str, Appended]:
     """Insert events and return those now in the log. The others need new sequence numbers."""
     allocated = {event.event_id: event.seq for event in events}
     try:
         # A retry sends the same ids and sequence numbers, so it cannot create a second event.
-        retry_transient(runtime.clock, deadline, lambda: store.log.insert(events))
+        retry_transient(runtime.clock, deadline, lambda: store.part(MongoEventLog).insert(events))
     except EventConflictError as conflict:
         # A duplicate with our sequence number is our own write, from an attempt whose response was lost.
         find = partial(_find_all, store, allocated, conflict.duplicates)
@@ -177,9 +178,9 @@ def _insert(store: TenantStore, runtime: Runtime, events: list[Event], deadline:
     return as_appended(allocated)
 
 
-def _find_all(store: TenantStore, event_ids: Iterable[str], duplicates: frozenset[str]) -> Mapping[str, int]:
+def _find_all(store: Tenant, event_ids: Iterable[str], duplicates: frozenset[str]) -> Mapping[str, int]:
     """Return the stored sequence numbers by event id. Raises TransientError if a reported duplicate is missing."""
-    stored_seqs = store.log.find(event_ids)
+    stored_seqs = store.part(MongoEventLog).find(event_ids)
     if not_found := duplicates - stored_seqs.keys():
         # The document with this key has a different event id, so a new sequence number would conflict forever.
         raise TransientError(
@@ -189,7 +190,7 @@ def _find_all(store: TenantStore, event_ids: Iterable[str], duplicates: frozense
 
 
 def append_in_session(
-    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], session: object
+    store: Tenant, runtime: Runtime, events: Sequence[NewEvent], session: object
 ) -> Sequence[Appended]:
     """Append events in the caller's open transaction. They become visible only if it commits.
 
@@ -207,7 +208,7 @@ def append_in_session(
         return _append_in_session(store, runtime, traced(events, carrier), session)
 
 
-def append_own_staged(store: TenantStore, runtime: Runtime, session: object) -> None:
+def append_own_staged(store: Tenant, runtime: Runtime, session: object) -> None:
     """Append the events that the session's transaction has staged, so that they precede those that it appends next."""
     with store.transactions.adopt(session) as transaction:
         earlier = transaction.take_staged(store.tenant_id)
@@ -216,13 +217,13 @@ def append_own_staged(store: TenantStore, runtime: Runtime, session: object) -> 
 
 
 def _append_in_session(
-    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], session: object
+    store: Tenant, runtime: Runtime, events: Sequence[NewEvent], session: object
 ) -> Sequence[Appended]:
     by_id = first_by_id(events)
     with store.transactions.adopt(session) as transaction:
         # Read first to pin the snapshot. A sequence number allocated earlier could be lower than that of a transaction
         # whose writes this one later sees.
-        stored_seqs = store.log.find(by_id, transaction)
+        stored_seqs = store.part(MongoEventLog).find(by_id, transaction)
         appended = as_appended(stored_seqs, duplicate=True)
         new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
         if new_events:
@@ -230,7 +231,7 @@ def _append_in_session(
             numbered = number_events(store.tenant_id, new_events, allocation)
             fill = partial(tombstone_unused_sequences, store, [event.seq for event in numbered])
             try:
-                store.log.insert(numbered, transaction)
+                store.part(MongoEventLog).insert(numbered, transaction)
             except OutboxError:
                 # If the insert did succeed, the tombstone waits for the transaction and cannot replace its event.
                 fill()

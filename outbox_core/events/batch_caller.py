@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
 from outbox_core.engine.model.causes import SOURCE, RunningWork, batch_source, caused_by
+from outbox_core.operations.events.store.erasing import MongoEventData
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.job import Job
-    from outbox_core.store import Stores
+    from outbox_core.engine.store.store import Stores
 
 
 def running_batch_of(stores: Stores, jobs: Sequence[Job]) -> RunningWork:
@@ -32,4 +33,4 @@ def _record_batch(stores: Stores, effects: Sequence[Effect], batch: str) -> None
         if source := caused_by(effect).get(SOURCE):
             sources_by_tenant[split_key(source)[0]].add(source)
     for tenant_id, sources in sources_by_tenant.items():
-        stores(tenant_id).event_data.add_batch(sources, batch)
+        stores(tenant_id).part(MongoEventData).add_batch(sources, batch)

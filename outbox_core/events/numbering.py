@@ -11,13 +11,14 @@ from outbox_core.common.django_schemas import have_other_schemas
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.errors import OutboxError
 from outbox_core.events.model import Event, NewEvent
+from outbox_core.events.store.log import MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from outbox_core.common.checks import Checks
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.store.model import Allocation
-    from outbox_core.store import TenantStore
 
 _log = logging.getLogger("outbox.append")
 
@@ -48,12 +49,12 @@ def number_events(tenant_id: str, events: Iterable[NewEvent], allocation: Alloca
     ]
 
 
-def tombstone_unused_sequences(store: TenantStore, seqs: Sequence[int]) -> None:
+def tombstone_unused_sequences(store: Tenant, seqs: Sequence[int]) -> None:
     """Tombstone unused sequence numbers so that no drain waits GAP_GRACE for them. Best effort."""
     if not seqs:
         return
     try:
-        store.log.fill(seqs)
+        store.part(MongoEventLog).fill(seqs)
     except OutboxError as error:
         _log.info(
             "tenant %s: could not tombstone %d sequence numbers; the drain fills them after OUTBOX_GAP_GRACE: %s",
@@ -63,14 +64,14 @@ def tombstone_unused_sequences(store: TenantStore, seqs: Sequence[int]) -> None:
         )
 
 
-def check_reused(store: TenantStore, checks: Checks, events: Sequence[NewEvent], stored_ids: Collection[str]) -> None:
+def check_reused(store: Tenant, checks: Checks, events: Sequence[NewEvent], stored_ids: Collection[str]) -> None:
     """Fail the check for `reused_event_ids`."""
     for reused in reused_event_ids(store, checks, events, stored_ids).values():
         reused.fail(checks)
 
 
 def reused_event_ids(
-    store: TenantStore, checks: Checks, events: Sequence[NewEvent], stored_ids: Collection[str]
+    store: Tenant, checks: Checks, events: Sequence[NewEvent], stored_ids: Collection[str]
 ) -> dict[int, ReusedId]:
     """Return, by position, the duplicates of events of another name or schema, and report other differences.
 
@@ -81,7 +82,7 @@ def reused_event_ids(
     reused = {}
     originals: dict[str, object] = {}
     with suppress(OutboxError):
-        originals.update(store.log.get(stored_ids) if stored_ids else {})
+        originals.update(store.part(MongoEventLog).get(stored_ids) if stored_ids else {})
     for position, event in enumerate(events):
         first = originals.setdefault(event.event_id, event)
         if not isinstance(first, Event | NewEvent) or (isinstance(first, Event) and first.erased):

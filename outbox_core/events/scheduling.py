@@ -14,12 +14,13 @@ from outbox_core.engine.telemetry.meters import Alarm
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.events.append import append_events
 from outbox_core.events.schedules import REPEATS_UNTIL, Schedule
+from outbox_core.events.store.schedules import MongoSchedules
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 _PAGE = 100
@@ -27,22 +28,24 @@ _RECHECK = timedelta(minutes=1)
 _log = logging.getLogger("outbox.schedules")
 
 
-def save_schedule(store: MongoStore, runtime: Runtime, wanted: Schedule) -> Schedule:
+def save_schedule(store: Store, runtime: Runtime, wanted: Schedule) -> Schedule:
     """Create or replace a schedule, and return it with its next occurrence. Retries after a concurrent write."""
     while True:
-        stored = next(iter(store.schedules.find(wanted.tenant_id, wanted.schedule_id)), {})
+        stored = next(iter(store.part(MongoSchedules).find(wanted.tenant_id, wanted.schedule_id)), {})
         schedule = replace(wanted, next_at=wanted.after(store.maintenance.now()))
         with suppress(InvalidInputError):
             old = Schedule.of(stored)
             same = (old.cron, old.timezone) == (wanted.cron, wanted.timezone)
             schedule = replace(schedule, last_at=old.last_at, next_at=old.next_at if same else schedule.next_at)
         document = schedule.document(runtime.entropy.token())
-        saved = store.schedules.update(stored, document) if stored else store.schedules.add(document)
+        saved = (
+            store.part(MongoSchedules).update(stored, document) if stored else store.part(MongoSchedules).add(document)
+        )
         if saved:
             return schedule
 
 
-def fire_schedules(store: MongoStore, runtime: Runtime, *, strict: bool = False) -> int:
+def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> int:
     """Fire due schedules for up to half a sweep interval, and return how many advanced.
 
     One that fails is postponed, or with `strict` raises OutboxError.
@@ -52,17 +55,17 @@ def fire_schedules(store: MongoStore, runtime: Runtime, *, strict: bool = False)
     before = -1
     while advanced > before:
         before = advanced
-        for stored in store.schedules.due(_PAGE):
+        for stored in store.part(MongoSchedules).due(_PAGE):
             changes = _fire_or_postpone(store, runtime, stored)
             if strict and "next_at" not in changes:
                 raise OutboxError(f"schedule {stored['_id']!r:.140} failed; try again, or set or remove it first")
-            advanced += store.schedules.update(stored, changes)
+            advanced += store.part(MongoSchedules).update(stored, changes)
             if runtime.stopping() or runtime.clock.monotonic() >= deadline:
                 return advanced
     return advanced
 
 
-def _fire_or_postpone(store: MongoStore, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
+def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
     now = stored["now"]
     revision = runtime.entropy.token()
     try:
@@ -86,7 +89,7 @@ def _fire_or_postpone(store: MongoStore, runtime: Runtime, stored: Mapping[str, 
 
 
 def _fire(
-    store: MongoStore, runtime: Runtime, schedule: Schedule, now: datetime, repeats_until: datetime | None
+    store: Store, runtime: Runtime, schedule: Schedule, now: datetime, repeats_until: datetime | None
 ) -> Schedule:
     at = schedule.next_at
     earliest = now - runtime.limits.schedule_grace

@@ -26,34 +26,35 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.numbering import first_by_id, number_events, reused_event_ids, tombstone_unused_sequences
+from outbox_core.events.store.log import MongoEventLog
+from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.tasks.sql.rows import decode_row, describe_event, encode_event
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from outbox_core.engine.store.store import Stores, Tenant
     from outbox_core.events.model import Event, NewEvent
     from outbox_core.events.store.model import Allocation, StagedEvent
-    from outbox_core.events.store.staged import MongoStagedEvents
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores, TenantStore
 
 _log = logging.getLogger("outbox.relay")
 
 
-def stage_in_session(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], session: object) -> None:
+def stage_in_session(store: Tenant, runtime: Runtime, events: Sequence[NewEvent], session: object) -> None:
     """Stage events in the caller's open transaction. Raises as `append_in_session` does."""
     with store.transactions.adopt(session) as transaction:
-        store.staged.add(staging_calls(store.tenant_id, runtime, events), transaction)
+        store.part(MongoStagedEvents).add(staging_calls(store.tenant_id, runtime, events), transaction)
     transaction.note_staged(store.tenant_id, events)
 
 
-def stage_if_others_wait(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> bool:
+def stage_if_others_wait(store: Tenant, runtime: Runtime, events: Sequence[NewEvent]) -> bool:
     """Stage events behind those that are staged, and return True. Otherwise nothing is written."""
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    if not retry_transient(runtime.clock, deadline, store.staged.exist):
+    if not retry_transient(runtime.clock, deadline, store.part(MongoStagedEvents).exist):
         return False
     calls = staging_calls(store.tenant_id, runtime, events)
-    retry_transient(runtime.clock, deadline, lambda: store.staged.add(calls))
+    retry_transient(runtime.clock, deadline, lambda: store.part(MongoStagedEvents).add(calls))
     runtime.hints.turn(store.tenant_id)
     return True
 
@@ -73,23 +74,25 @@ def staging_calls(tenant_id: str, runtime: Runtime, events: Sequence[NewEvent]) 
     return calls
 
 
-def allocate_after_staged(store: TenantStore, runtime: Runtime, count: int, *, direct: bool = False) -> Allocation:
+def allocate_after_staged(store: Tenant, runtime: Runtime, count: int, *, direct: bool = False) -> Allocation:
     """Allocate sequence numbers above those of every event that has committed, even if it is still staged.
 
     A tenant that has never staged an event pays no command for this.
     """
-    if not store.log.has_staged and (allocation := store.log.allocate_unless_staged(count, direct=direct)):
+    if not store.part(MongoEventLog).has_staged and (
+        allocation := store.part(MongoEventLog).allocate_unless_staged(count, direct=direct)
+    ):
         return allocation
     relay_tenant(store, runtime)
-    return store.log.allocate(count, direct=direct)
+    return store.part(MongoEventLog).allocate(count, direct=direct)
 
 
-def relay_tenant(store: TenantStore, runtime: Runtime) -> None:
+def relay_tenant(store: Tenant, runtime: Runtime) -> None:
     """Move all of a tenant's staged events to its log. Raises TransientError if that takes longer than GAP_GRACE."""
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    if not store.staged.exist(to_move=True):
+    if not store.part(MongoStagedEvents).exist(to_move=True):
         return
-    while EventRelay(store.staged, lambda _: store, runtime).move(may_exist=True):
+    while EventRelay(store.part(MongoStagedEvents), lambda _: store, runtime).move(may_exist=True):
         if runtime.clock.monotonic() >= deadline:
             raise TransientError(f"tenant {store.tenant_id}: earlier events still wait for a worker; try again")
 
@@ -136,7 +139,7 @@ class EventRelay:
         """Leave out the events whose ids are used by an earlier one. Those that are set aside also leave `events`."""
         store = self._stores(tenant_id)
         first = first_by_id(events.values())
-        stored = store.log.find(first) if may_exist else {}
+        stored = store.part(MongoEventLog).find(first) if may_exist else {}
         checks = self._runtime.checks
         in_order = list(events)
         for position, reused in reused_event_ids(store, checks, list(events.values()), list(stored)).items():

@@ -37,6 +37,7 @@ from outbox_core.events.append import (
 )
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
 from outbox_core.events.staged_events import allocate_after_staged, stage_in_session
+from outbox_core.events.store.log import MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -46,10 +47,9 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import NewEvent, TenantEvent
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 
 _T = TypeVar("_T")
@@ -64,7 +64,7 @@ _Read = TypeVar("_Read")
 class _Appends:
     """One tenant's events in a transaction. `unused_seqs` are allocated, but not known to be committed."""
 
-    store: TenantStore
+    store: Tenant
     events: list[NewEvent] = field(default_factory=list)
     must_be_new: set[str] = field(default_factory=set)
     published: dict[str, Appended] = field(default_factory=dict)
@@ -72,7 +72,7 @@ class _Appends:
     needs_hint: bool = False
 
     def insert(self, runtime: Runtime, transaction: Transaction) -> None:
-        log = self.store.log
+        log = self.store.part(MongoEventLog)
         by_id = first_by_id(self.events)
         stored_seqs = log.find(by_id) if by_id else {}
         conflicts = self.must_be_new & stored_seqs.keys()
@@ -97,7 +97,7 @@ class OutboxTransaction(CheckedTransaction):
     tenant's later events only briefly. After the commit, `published` has the sequence numbers.
     """
 
-    def __init__(self, store: TenantStore, runtime: Runtime, transaction: Transaction) -> None:
+    def __init__(self, store: Tenant, runtime: Runtime, transaction: Transaction) -> None:
         self._store = store
         self._runtime = runtime
         self._transaction = transaction
@@ -133,7 +133,7 @@ class OutboxTransaction(CheckedTransaction):
         """The appended events by id, available after the commit."""
         return self._appends[self._store.tenant_id].published
 
-    def append_event(self, event: NewEvent, *, new: bool = False, store: TenantStore | None = None) -> None:
+    def append_event(self, event: NewEvent, *, new: bool = False, store: Tenant | None = None) -> None:
         """Buffer an event until the commit. Raises InvalidInputError immediately if it is invalid.
 
         An id that is already in the log is skipped. With `new`, the commit raises EventConflictError instead. `store`
@@ -201,7 +201,7 @@ class OutboxTransaction(CheckedTransaction):
 
 
 @contextmanager
-def open_transaction(store: TenantStore, runtime: Runtime) -> Iterator[OutboxTransaction]:
+def open_transaction(store: Tenant, runtime: Runtime) -> Iterator[OutboxTransaction]:
     """Begin a transaction that task calls in the block join, with its tenant as their default."""
     with ExitStack() as afterwards, store.transactions.begin() as opened:
         transaction = OutboxTransaction(store, runtime, opened)
@@ -210,7 +210,7 @@ def open_transaction(store: TenantStore, runtime: Runtime) -> Iterator[OutboxTra
             yield transaction
 
 
-def store_events(store: MongoStore, runtime: Runtime, events: Sequence[TenantEvent], within: object) -> None:
+def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], within: object) -> None:
     """Store published events. `within` is an OutboxTransaction, a MongoDB session or None."""
     by_tenant: dict[str, list[NewEvent]] = defaultdict(list)
     for one in events:
@@ -220,7 +220,7 @@ def store_events(store: MongoStore, runtime: Runtime, events: Sequence[TenantEve
             _store_tenants_events(store.tenant(tenant_id), runtime, own, within)
 
 
-def _store_tenants_events(tenant: TenantStore, runtime: Runtime, events: Sequence[NewEvent], within: object) -> None:
+def _store_tenants_events(tenant: Tenant, runtime: Runtime, events: Sequence[NewEvent], within: object) -> None:
     if within is None:
         publish_events(tenant, runtime, events)
     elif isinstance(within, OutboxTransaction):
@@ -230,9 +230,7 @@ def _store_tenants_events(tenant: TenantStore, runtime: Runtime, events: Sequenc
         stage_in_session(tenant, runtime, events, within)
 
 
-def run_in_session(
-    store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T], session: object
-) -> _T:
+def run_in_session(store: Tenant, runtime: Runtime, body: Callable[[OutboxTransaction], _T], session: object) -> _T:
     """Run `body` once in a caller's transaction, which the caller commits. Raises as `append_in_session` does."""
     append_own_staged(store, runtime, session)
     with store.transactions.adopt(session) as adopted:
@@ -264,7 +262,7 @@ class ConflictPauses:
 
 
 def run_in_transaction(
-    store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T], *, is_own: bool = False
+    store: Tenant, runtime: Runtime, body: Callable[[OutboxTransaction], _T], *, is_own: bool = False
 ) -> _T:
     """Run `body` in a transaction, commit its writes and appends together, and return its result.
 
@@ -293,7 +291,7 @@ def run_in_transaction(
         runtime.clock.sleep(pause_s)
 
 
-def retry_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
+def retry_transaction(store: Tenant, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
     """Call `run_in_transaction`, retrying TransientError for up to GAP_GRACE.
 
     Unclear commits are retried too, so `body` must detect whether it has already committed.
@@ -312,7 +310,7 @@ class Once(Generic[_T]):
 
 
 def write_with_event(
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     event_id: str,
     read: Callable[[Transaction], _Read],
@@ -329,7 +327,7 @@ def write_with_event(
 
     def body(transaction: OutboxTransaction) -> Once[_T]:
         current = read(transaction.transaction)
-        duplicate_seq = store.log.find([event_id], transaction.transaction).get(event_id)
+        duplicate_seq = store.part(MongoEventLog).find([event_id], transaction.transaction).get(event_id)
         written = write(transaction, current) if duplicate_seq is None else None
         return Once(written, duplicate_seq, transaction.published)  # The commit fills in `published`.
 
@@ -339,7 +337,7 @@ def write_with_event(
 
 
 @contextmanager
-def claim_transaction(store: TenantStore, runtime: Runtime, job: Job, limit: timedelta) -> Iterator[OutboxTransaction]:
+def claim_transaction(store: Tenant, runtime: Runtime, job: Job, limit: timedelta) -> Iterator[OutboxTransaction]:
     """Open the transaction of a transactional bot or task. Raises ClaimLostError."""
     # A renewal would abort the transaction, so extend the lease for the whole run first.
     extend_lease(store, job, limit + TRANSACTIONAL_MARGIN)
@@ -347,22 +345,20 @@ def claim_transaction(store: TenantStore, runtime: Runtime, job: Job, limit: tim
         yield transaction
 
 
-def extend_lease(store: TenantStore, job: Job, lease: timedelta) -> None:
+def extend_lease(store: Tenant, job: Job, lease: timedelta) -> None:
     """Make a job's lease last at least this long from now. Raises ClaimLostError."""
     effect_id = job.effect.effect_id
     if store.effects.renew(job.claim, [effect_id], lease) != 1:
         raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
 
 
-def commit_outcome(
-    store: TenantStore, runtime: Runtime, job: Job, transaction: OutboxTransaction, outcome: Outcome
-) -> None:
+def commit_outcome(store: Tenant, runtime: Runtime, job: Job, transaction: OutboxTransaction, outcome: Outcome) -> None:
     """Commit a transaction with the job's outcome and follow-on tasks. Raises ClaimLostError."""
     commit_outcomes(store, runtime, transaction, {job: outcome})
 
 
 def commit_outcomes(
-    store: TenantStore, runtime: Runtime, transaction: OutboxTransaction, outcomes: Mapping[Job, Outcome]
+    store: Tenant, runtime: Runtime, transaction: OutboxTransaction, outcomes: Mapping[Job, Outcome]
 ) -> None:
     """Like `commit_outcome`, for the jobs of a batch."""
 
@@ -387,7 +383,7 @@ def commit_outcomes(
 
 @contextmanager
 def batch_transaction(
-    store: TenantStore, runtime: Runtime, jobs: Sequence[Job], limit: timedelta
+    store: Tenant, runtime: Runtime, jobs: Sequence[Job], limit: timedelta
 ) -> Iterator[OutboxTransaction]:
     """Like `claim_transaction`. If one job is lost, this raises ContentionError, so that the others run again soon."""
     effect_ids = [job.effect.effect_id for job in jobs]

@@ -35,6 +35,7 @@ from outbox_core.flower import display
 from outbox_core.flower.jobs import Jobs
 from outbox_core.flower.tag_filter import tags_in
 from outbox_core.operations.health.doctor import uses_events
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -195,7 +196,7 @@ class Page(BaseHandler):
 
     def write_refusal(self) -> WriteRefusal | None:
         """Return why MongoDB refuses writes, if it does. Ask only if workers seem to be missing, as it can be slow."""
-        return self.outbox.store.write_probe.refusal()
+        return self.outbox.store.part(MongoWriteProbe).refusal()
 
     def set_default_headers(self) -> None:
         """Replace Flower's headers, which can allow any origin to read a response."""

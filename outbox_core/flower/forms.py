@@ -16,6 +16,7 @@ from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import DefinitiveError, InvalidInputError, TransientError
 from outbox_core.flower.base import Page
 from outbox_core.flower.jobs import ActionRun
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -90,7 +91,7 @@ class FormPage(Page):
     def _claim(self, submission_id: str) -> bool:
         """Return whether this is the first submission, also to another Flower or before a restart."""
         token = secrets.token_hex(8)
-        return self.outbox.store.results.swap(f"outbox-form-{submission_id}", "", token, DONE_TTL) == token
+        return self.outbox.store.part(MongoResults).swap(f"outbox-form-{submission_id}", "", token, DONE_TTL) == token
 
     def _outcome(self, job: ActionRun, request: OperatorRequest, began_at: datetime | None) -> str:
         """Wait for MongoDB, and say what the action has changed. Each change commits with its audit record."""

@@ -13,6 +13,7 @@ from outbox_core.errors import LetterNotFoundError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.operations.deliveries import SubscriptionDetail, subscription_detail
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.dead_letters import LetterGroup
@@ -68,7 +69,9 @@ class SubscriptionsPage(PerTenantPage):
 
     def _variables(self) -> dict[str, Any]:
         paused = {(pause.scope.kind, pause.scope.tenant_id, pause.scope.name) for pause in self.outbox.paused()}
-        listing = self.listing(lambda one: ((sub.sub_id, sub) for sub in self.outbox.tenant(one).subscriptions.all()))
+        listing = self.listing(
+            lambda one: ((sub.sub_id, sub) for sub in self.outbox.tenant(one).part(MongoSubscriptions).all())
+        )
         if not self.given("after"):
             tenant = self.given("tenant") or ALL_TENANTS
             of_all = [one for one in self.outbox.subscriptions(tenant) if one.for_all_tenants]

@@ -22,11 +22,16 @@ from outbox_core.flower.tree import current_counts
 from outbox_core.flower.workflow_pages import MAX_LIVE_MEMBERS, folded_workflow, tree_variables
 from outbox_core.operations.explain.history import wait_text
 from outbox_core.operations.explain.reasons import Fault
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.paging import tasks_by_key
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
 from outbox_core.operations.tasks.names import unknown_terms
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
@@ -69,7 +74,7 @@ class _TaskViewPage(Page):
     @property
     def listed_kind(self) -> str:
         """The work that pages show by default: only tasks until the indexes of the other kinds are built."""
-        pending = self.count("schema", self.outbox.store.maintenance.pending_schema) or ()
+        pending = self.count("schema", self.outbox.store.part(MongoSchema).pending_schema) or ()
         return TASK if "bots" in pending else "all"
 
     def summary(self) -> TaskSummary | None:
@@ -132,7 +137,7 @@ class SummaryPage(_TaskViewPage):
             "failed": failed,
             "pauses": self.outbox.paused(),
             "overview": overview,
-            "relay": backlog and backlog_notice(backlog, self.outbox.store.write_probe),
+            "relay": backlog and backlog_notice(backlog, self.outbox.store.part(MongoWriteProbe)),
             "relay_warns": backlog and needs_attention(backlog),
             "alarms": [one for one in conditions if (one.alarm, one.subject) not in warned],
             "links_of_alarm": partial(alarm_links, self, task_names=names),
@@ -178,7 +183,9 @@ class TasksPage(_TaskViewPage):
 
     def _runs(self, name: str) -> RecentRuns | None:
         now = self.outbox.store.maintenance.estimated_now()
-        recent = self.count(("runs", self.hours), partial(self.outbox.store.metrics.recent_runs, now, 60 * self.hours))
+        recent = self.count(
+            ("runs", self.hours), partial(self.outbox.store.part(MongoMetricsStore).recent_runs, now, 60 * self.hours)
+        )
         return recent.get(Series(By.NAME, name)) or recent.get(Series(By.BOT, name)) if recent else None
 
     def _is_task_id(self, text: str, *, thorough: bool) -> bool:
@@ -324,7 +331,7 @@ class TaskDetailPage(_TaskViewPage):
         if not tasks:
             return {}
         ids = [task.task_id for task in tasks]
-        found = self.outbox.store.workflows.tasks(tasks[0].tenant_id, ids, ("_id", "event_id", "history"))
+        found = self.outbox.store.part(MongoWorkflows).tasks(tasks[0].tenant_id, ids, ("_id", "event_id", "history"))
         return {one.task_id: retries_of(one) for one in found}
 
     def _output(self, task: StoredTask | None, calls: Mapping[str, str]) -> dict[str, Any]:
@@ -341,7 +348,9 @@ class TaskDetailPage(_TaskViewPage):
         """Return the record of a bot's or projector's run. A task has none."""
         if work.kind == TASK:
             return None
-        return self.outbox.tenant(work.tenant_id).effects.runs([work.effect_id]).get(work.effect_id)
+        return (
+            self.outbox.tenant(work.tenant_id).part(MongoAdministeredEffects).runs([work.effect_id]).get(work.effect_id)
+        )
 
 
 class WorkersPage(_TaskViewPage):

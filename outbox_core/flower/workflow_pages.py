@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import is_event_id
 from outbox_core.engine.model import dead_letters
 from outbox_core.engine.model.order import EPOCH
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page
 from outbox_core.flower.display import COUNTED
@@ -92,7 +93,9 @@ def _audited(
     others = [task for task in tasks if task.effect_id not in found]
     if not others:
         return found
-    subjects = outbox.tenant(others[0].tenant_id).audit.subjects(_ACTIONS, [task.effect_id for task in others])
+    subjects = (
+        outbox.tenant(others[0].tenant_id).part(MongoAuditLog).subjects(_ACTIONS, [task.effect_id for task in others])
+    )
     for task in [task for task in others if task.effect_id in subjects][:_MAX_AUDITED_TASKS]:
         with suppress(EffectNotFoundError):  # It has expired meanwhile.
             found[task.effect_id] = outbox.task(task.effect_id).explanation.asked

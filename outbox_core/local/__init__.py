@@ -27,6 +27,7 @@ from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.following.followers import EventFollowers
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.events.staged_events import relay_tenant
+from outbox_core.events.store.undrained import MongoUndrained
 from outbox_core.feature_runtime import Runtime
 from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.kinds import all_kinds
@@ -34,6 +35,7 @@ from outbox_core.local.limits import ClosedQueues
 from outbox_core.local.memory.clock import MemoryClock
 from outbox_core.local.memory.store import MemoryStore
 from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.store.maintenance import MongoLifecycleMaintenance
 from outbox_core.observers.ticks import register_if_new
 from outbox_core.operations.tasks.sweeping import sweep_tasks
 from outbox_core.outbox import Outbox
@@ -41,8 +43,10 @@ from outbox_core.settings import Settings
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.pausing import end_timed_pauses
 from outbox_core.tasks.output.store.codec import OUTPUT
+from outbox_core.tasks.output.store.pages import MongoOutput
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.sending.staged_calls import unblock_and_relay
+from outbox_core.telemetry.store import MongoMeters
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 
@@ -126,11 +130,11 @@ class LocalOutbox(Outbox):
         maintenance = self.store.maintenance
         reached = dict[str, int]()
         if self.twin.has(OUTPUT):
-            self.store.output.sweep(_ALL_PAGES)
+            self.store.part(MongoOutput).sweep(_ALL_PAGES)
         for _ in range(_MAX_ROUNDS):
             progressed = self._keep_up()
             has_events = self.twin.has("event_sequences")
-            undrained = maintenance.undrained_tenants("", _ALL_TENANTS) if has_events else ()
+            undrained = self.store.part(MongoUndrained).undrained_tenants("", _ALL_TENANTS) if has_events else ()
             for tenant in sorted({*undrained, *self.twin.due_queues().get("", ())}):
                 self.before_draining()
                 drained = self.drain_tenant(tenant)
@@ -187,7 +191,7 @@ class LocalOutbox(Outbox):
         self._own_event_followers().catch_up()
         more = False
         for observer in (one for one in observers if one.all_tenants):
-            for store in map(self.tenant, self.store.maintenance.lifecycle_tenants("", _ALL_TENANTS)):
+            for store in map(self.lifecycle.tenant, self.lifecycle.maintenance.lifecycle_tenants("", _ALL_TENANTS)):
                 register_if_new(store, observer)
                 more |= observe_lifecycle(store, self.runtime, observer).more
         return more
@@ -217,7 +221,7 @@ class LocalOutbox(Outbox):
         limits = self.settings.limits
         after_commit = None if self._at_once else self._relay_events
         store = MemoryStore(limits, clock=clock, entropy=self._entropy, after_commit=after_commit)
-        meters = StoredMeters(lambda: store.metrics, clock, every_s=None)
+        meters = StoredMeters(lambda: store.part(MongoMeters), clock, every_s=None)
         runtime = Runtime(
             clock=clock,
             entropy=self._entropy,

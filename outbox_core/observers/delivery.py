@@ -25,7 +25,7 @@ from outbox_core.observers.consumers import FailedAttempts, Poll, PollReport, St
 from outbox_core.observers.events import LifecycleEvent, UnreadableEvent
 from outbox_core.observers.observers import Observation, Reconciliation, observing
 from outbox_core.observers.states import MAX_ATTEMPTS, failure_class, retry_delay
-from outbox_core.store import TenantStore
+from outbox_core.observers.store.protocols import MongoLifecycle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -494,9 +494,9 @@ ObserverTransaction: TypeAlias = OutboxTransaction | PlainTransaction
 @contextmanager
 def observer_transaction(store: LifecycleStore, runtime: Runtime) -> Iterator[ObserverTransaction]:
     """Open a transaction, which can also append events and enqueue tasks if the store has them."""
-    if not isinstance(store, TenantStore):
+    if not isinstance(store, MongoLifecycle):
         with store.transactions.begin() as plain:
             yield PlainTransaction(plain)
         return
-    with open_transaction(store, runtime) as transaction:
+    with open_transaction(store.tenant, runtime) as transaction:
         yield transaction

@@ -33,9 +33,6 @@ AUDIT_RESOLVED = "lifecycle-observation:letter-resolved"
 AUDIT_RECONCILE_ASKED = "lifecycle-observation:reconcile-asked"
 AUDIT_SKIPPED = "lifecycle-observation:consumer-skipped"
 
-MAX_WHY_CHARS = 300
-"""Maximum stored length of an operator's reason or a consumer's stop reason."""
-
 
 class CursorChange(StrEnum):
     """How an edge changes the cursor."""

@@ -16,6 +16,9 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.observers.observers import forbid_in_observer
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -24,15 +27,15 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.dead_letters import SettleReport
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
-    from outbox_core.store import TenantStore
     from outbox_core.tasks.store.effects.model import EffectPage
-    from outbox_core.telemetry.metrics import Activity, Overview, RelayBacklog
+    from outbox_core.telemetry.metrics import Activity, MetricsStore, Overview, RelayBacklog
 
 
 _TENANT_PAGE = 1_000
@@ -57,12 +60,12 @@ class OperatorMethods(Wiring):
 
         if top < 1:
             raise InvalidInputError(f"top must be at least 1, not {top}")
-        main, *others = self.databases
-        overview = replace(main.metrics.read(top, backlog=backlog), relay=self.relay_backlog())
+        _, *others = self.databases
+        overview = replace(self.stored_metrics.read(top, backlog=backlog), relay=self.relay_backlog())
         if not backlog:
             overview = overview.without(*BACKLOG_FIGURES)
         if others:
-            overview = with_postgres_consumers(overview, others[0].metrics, top)
+            overview = with_postgres_consumers(overview, self.postgres.metrics, top)
         elif not self.is_lifecycle_known:
             overview = overview.without(*CONSUMER_FIGURES)
         if self._has_store:
@@ -81,7 +84,7 @@ class OperatorMethods(Wiring):
 
     def tenants(self, *, having: str | None = None, after: str = "") -> Iterator[str]:
         """Yield the tenants with events or tasks in order, or those `having` subscriptions, consumers or schedules."""
-        from outbox_core.store import OWNED
+        from outbox_core.operations.tasks.store.search import OWNED
 
         if having not in (None, *OWNED):
             raise InvalidInputError(f"having: {having!r:.40} must be one of {', '.join(OWNED)}")
@@ -89,7 +92,7 @@ class OperatorMethods(Wiring):
         if having == "consumers" and self._observed_postgres:
             read = self.postgres.maintenance.consumer_tenants
         else:
-            read = partial(self.store.search.owners, having) if having else self.store.maintenance.tenants
+            read = partial(self.store.part(MongoSearch).owners, having) if having else self.store.maintenance.tenants
         sizes = iter(_FIRST_TENANT_PAGES)
         while page := read(after, next(sizes, _TENANT_PAGE)):
             for tenant_id in page:
@@ -111,7 +114,7 @@ class OperatorMethods(Wiring):
 
         Each entry has the `minute`, the counts `done` and `failed`, and the last `failures`.
         """
-        return self.store.metrics.activity()
+        return self.store.part(MongoMetricsStore).activity()
 
     def effects(
         self,
@@ -145,21 +148,21 @@ class OperatorMethods(Wiring):
         """Return up to 100 effects with this effect id, event id or task id."""
         wanted = as_id(any_id)
         if not is_event_id(wanted):
-            return list(self._store_of(wanted).effects.rows([wanted]).values())
+            return list(self._store_of(wanted).part(MongoAdministeredEffects).rows([wanted]).values())
         tenants = list(self.tenants()) if tenant is None else [self.tenant(tenant).tenant_id]
         found = (
             row
-            for store in map(self.tenant, self.store.search.locate(tenants, wanted))
+            for store in map(self.tenant, self.store.part(MongoSearch).locate(tenants, wanted))
             for row in (
-                *store.effects.rows([task_key(store.tenant_id, wanted)]).values(),
-                *store.effects.history_of([wanted]),
+                *store.part(MongoAdministeredEffects).rows([task_key(store.tenant_id, wanted)]).values(),
+                *store.part(MongoAdministeredEffects).history_of([wanted]),
             )
         )
         return list(islice(found, _MAX_FOUND))
 
     def effect(self, effect_id: str) -> Mapping[str, Any]:
         """Return an effect, with its run record under `run`. Raises EffectNotFoundError."""
-        return self._store_of(effect_id).effects.get(effect_id)
+        return self._store_of(effect_id).part(MongoAdministeredEffects).get(effect_id)
 
     def cancel(self, effect_id: str, *, by: str, why: str) -> bool:
         """Settle a pending, paused or blocked effect without running it, and audit that. Otherwise returns False.
@@ -182,7 +185,7 @@ class OperatorMethods(Wiring):
         forbid_in_observer("change an effect")
         store = self._store_of(effect_id)
         request = _operator_request(self.runtime, by, why)
-        effect = recognized(self.store, StoredEffect(store.effects.get(effect_id)))
+        effect = recognized(self.store, StoredEffect(store.part(MongoAdministeredEffects).get(effect_id)))
         if effect.has_made_call or (not cancel and effect.is_suspended):
             return False
         changer = TaskChanger(self.store, self.runtime, TaskAction.CANCEL if cancel else TaskAction.RUN, request)
@@ -191,7 +194,7 @@ class OperatorMethods(Wiring):
     def _tenant_id(self, tenant: Id | None) -> str | None:
         return None if tenant is None else self.tenant(tenant).tenant_id
 
-    def _store_of(self, effect_id: object) -> TenantStore:
+    def _store_of(self, effect_id: object) -> Tenant:
         if not isinstance(effect_id, str) or not is_text(effect_id) or len(split_key(effect_id)) == 1:
             raise InvalidInputError(
                 f"{effect_id!r:.80} is not an id; an effect id looks like tenant|event|subscription"
@@ -199,10 +202,15 @@ class OperatorMethods(Wiring):
         return self.tenant(split_key(effect_id)[0])
 
     @property
+    def stored_metrics(self) -> MetricsStore:
+        """The metrics of `main_database`."""
+        return self.store.part(MongoMetricsStore) if self._has_store else self.postgres.metrics
+
+    @property
     def _letters(self) -> LetterSource:
         from outbox_core.operations.dead_letters import BothDatabases
 
-        return BothDatabases(self.store, self.lifecycle) if len(self.databases) > 1 else self.main_database
+        return BothDatabases(self.cards_database, self.lifecycle) if len(self.databases) > 1 else self.main_database
 
     def dead_letters(  # noqa: PLR0913 - the terms of a filter
         self,

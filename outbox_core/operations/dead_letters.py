@@ -8,6 +8,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
+from outbox_core.boards.store.observed import ObservedCards
 from outbox_core.common.ids import TASKS, require_id
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.pages import pages_of
@@ -25,7 +26,6 @@ from outbox_core.engine.model.dead_letters import (
     require_rate,
     tenant_of,
 )
-from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.states import EDGES, State
 from outbox_core.engine.model.stored import StoredEffect
@@ -33,23 +33,22 @@ from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNotFoundError
 from outbox_core.observers.consumers import LetterState, letter_of_delivery
 from outbox_core.observers.observers import forbid_in_observer
-from outbox_core.observers.store.protocols import LifecycleDatabase
+from outbox_core.observers.store.protocols import LifecycleDatabase, MongoLifecycle
 from outbox_core.operations.despite import RetryReview, survey, with_despite
 from outbox_core.operations.masking import for_display
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
 from outbox_core.operations.tasks.changes import TaskAction
 from outbox_core.operations.tasks.reading import SEARCHED_ROWS, TaskReader
 from outbox_core.operations.tasks.undo_preview import preview_undos
-from outbox_core.store import TenantStore
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.engine.model.dead_letters import DeadLetter, LetterGroup, LetterPosition
     from outbox_core.engine.model.operator_request import OperatorRequest
-    from outbox_core.engine.store.store import MongoStore
     from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import DeliveryLetter
     from outbox_core.observers.store.protocols import LifecycleStore
@@ -70,7 +69,7 @@ _DEAD_LETTER_EDGES = frozenset(edge.name for edge in EDGES if edge.target is Sta
 class BothDatabases:
     """Presents the dead letters of two databases as those of one."""
 
-    effects: MongoStore
+    effects: ObservedCards
     lifecycle: LifecycleDatabase
 
     @property
@@ -88,9 +87,9 @@ class BothDatabases:
         second = self.lifecycle.maintenance
         return sorted({*first.dead_tenants(after, limit), *second.dead_tenants(after, limit)})[:limit]
 
-    def tenant(self, tenant_id: str) -> TenantStore:
+    def tenant(self, tenant_id: str) -> MongoLifecycle:
         """Return a tenant's effects together with its consumers."""
-        return replace(self.effects.tenant(tenant_id), consumers=self.lifecycle.tenant(tenant_id).consumers)
+        return self.effects.tenant(tenant_id)._replace(consumers=self.lifecycle.tenant(tenant_id).consumers)
 
 
 LetterSource: TypeAlias = LifecycleDatabase | BothDatabases
@@ -260,24 +259,23 @@ class DeadLetters:
 
     def _reviews(self, request: OperatorRequest) -> Iterator[RetryReview]:
         """Review the replay of each matching task that has steps."""
-        reader = self._task_reader()
-        scan = self._scan_of_workflows()
-        for row in chain.from_iterable(reader.pages(scan, SEARCHED_ROWS)) if scan else ():
-            yield RetryReview(reader.store.tenant(row.tenant_id), row, request.despite)
+        if scan := self._scan_of_workflows():
+            reader = self._task_reader()
+            for row in chain.from_iterable(reader.pages(scan, SEARCHED_ROWS)):
+                yield RetryReview(reader.store.tenant(row.tenant_id), row, request.despite)
 
     def _task_reader(self) -> TaskReader:
-        store = cast("MongoStore", self._store.effects if isinstance(self._store, BothDatabases) else self._store)
-        return TaskReader(store, self._runtime, None, ())
+        cards = cast("ObservedCards", self._store.effects if isinstance(self._store, BothDatabases) else self._store)
+        return TaskReader(cards.store, self._runtime, None, ())
 
     def _scan_of_workflows(self) -> TaskScan | None:
         """Return the scan for the matching tasks that have steps or undos, or None if no task can match."""
-        store = self._task_reader().store
         criteria = self._bounded()
-        has_effects = isinstance(store.tenant(DEFAULT_TENANT), TenantStore)
+        has_effects = isinstance(self._store, ObservedCards | BothDatabases)
         if not has_effects or not criteria.asks_for(LetterKind.EFFECT) or criteria.sub_id not in {"", TASKS}:
             return None
         return TaskScan(
-            now=store.maintenance.now(),
+            now=self._task_reader().store.maintenance.now(),
             states=(TaskState.FAILED,),
             since=criteria.since,
             until=criteria.until and criteria.until - _MILLISECOND,
@@ -294,8 +292,8 @@ class DeadLetters:
 
     def _count(self, tenant: str) -> Mapping[LetterGroup, int]:
         store = self._store.tenant(tenant)
-        effects = store.effects.dead_counts(self._filter) if isinstance(store, TenantStore) else {}
-        return {**effects, **store.consumers.dead_counts(self._filter)}
+        of_effects = effects.dead_counts(self._filter) if (effects := _effects_of(store)) else {}
+        return {**of_effects, **store.consumers.dead_counts(self._filter)}
 
     def _tenants(self, first: str) -> Iterator[str]:
         """Yield the selected tenants, starting at `first`."""
@@ -333,12 +331,16 @@ def list_dead_letters(
     Reads are indexed, so the cost is proportional to the page size. Dead letters settled during pagination are omitted,
     and new ones appear at the end.
     """
-    documents = store.effects.dead(criteria, after=after, limit=limit) if isinstance(store, TenantStore) else ()
+    documents = effects.dead(criteria, after=after, limit=limit) if (effects := _effects_of(store)) else ()
     deliveries = store.consumers.dead(criteria, after=after, limit=limit)
     found = [letter_of_effect(store.tenant_id, StoredEffect(document)) for document in documents]
     found += [letter_of_delivery(store.tenant_id, delivery) for delivery in deliveries]
     page = sorted(found, key=_order)[:limit]
     return LetterPage(page, page[-1].place if len(page) == limit else None)
+
+
+def _effects_of(store: LifecycleStore) -> MongoAdministeredEffects | None:
+    return store.tenant.part(MongoAdministeredEffects) if isinstance(store, MongoLifecycle) else None
 
 
 def _order(letter: DeadLetter) -> tuple[object, ...]:
@@ -427,8 +429,8 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
 def _reviews_of(source: LetterSource, found: Iterable[WholeLetter], request: OperatorRequest) -> Iterator[RetryReview]:
     """The tasks are read again, because `WholeLetter.row` is masked for display."""
     for letter in (whole.letter for whole in found if whole.dead and whole.letter.sub_id == TASKS):
-        store = cast("TenantStore", source.tenant(letter.tenant_id))
-        for task in store.effects.stored([letter.letter_id]).values():
+        store = cast("MongoLifecycle", source.tenant(letter.tenant_id)).tenant
+        for task in store.part(MongoAdministeredEffects).stored([letter.letter_id]).values():
             yield RetryReview(store, task, request.despite)
 
 
@@ -449,10 +451,11 @@ def whole_letter(source: LetterSource, letter_id: str) -> WholeLetter:
 
 def _whole_effect(store: LifecycleStore, letter_id: str) -> WholeLetter:
     missing = LetterNotFoundError(f"tenant {store.tenant_id} has no dead letter {letter_id[:200]!r}")
-    if not isinstance(store, TenantStore):
+    if not isinstance(store, MongoLifecycle):
         raise missing
     try:
-        document = for_display(with_paged_steps(store, StoredEffect(store.effects.get(letter_id))).document)
+        stored = StoredEffect(store.tenant.part(MongoAdministeredEffects).get(letter_id))
+        document = for_display(with_paged_steps(store.tenant, stored).document)
     except EffectNotFoundError:
         raise missing from None
     effect = StoredEffect(document)

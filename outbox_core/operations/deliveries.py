@@ -12,7 +12,9 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.events.subscriptions import require_readable
 from outbox_core.operations.tasks.model import StoredTask, stored_task
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.subscriptions.endpoints import endpoint_key
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions, SharedSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import RunRecord
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.pauses.scopes import Pause, Scope
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.subscriptions import Subscription
 
 _ANSWER = re.compile(r"https?://\S+ answered (\d{3})\b")
@@ -84,17 +86,19 @@ def _origin(url: str) -> str:
     return f"{parts.scheme}://{host}{port}"
 
 
-def subscription_detail(store: MongoStore, tenant_id: str, sub_id: str, limit: int) -> SubscriptionDetail:
+def subscription_detail(store: Store, tenant_id: str, sub_id: str, limit: int) -> SubscriptionDetail:
     """Read a subscription and up to `limit` deliveries. Raises SubscriptionNotFoundError or InvalidInputError."""
     require_id(sub_id, "subscription id")
     one_tenant = None if tenant_id == ALL_TENANTS else tenant_id
-    subscriptions = store.all_tenants if one_tenant is None else store.tenant(one_tenant).subscriptions
+    subscriptions = (
+        store.part(SharedSubscriptions) if one_tenant is None else store.tenant(one_tenant).part(MongoSubscriptions)
+    )
     subscription = require_readable(subscriptions.get([sub_id]).get(sub_id), tenant_id, sub_id)
     endpoint = endpoint_of(subscription)
     # A hold applies to all tenants, so any tenant's handle can read it.
     hold = store.tenant(DEFAULT_TENANT).effects.remaining_hold(endpoint.key) if endpoint else None
     now = store.maintenance.now()
-    launches = [] if subscription.calls_task else store.search.recent_launches(sub_id, one_tenant, limit)
+    launches = [] if subscription.calls_task else store.part(MongoSearch).recent_launches(sub_id, one_tenant, limit)
     return SubscriptionDetail(
         subscription=subscription,
         endpoint=endpoint,

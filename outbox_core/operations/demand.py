@@ -17,7 +17,9 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.engine.telemetry.task_runs import By, Series
 from outbox_core.operations.limits.reading import declared_quotas, needed_quotas
-from outbox_core.store import QueueDemand
+from outbox_core.operations.limits.store.changes import MongoLimitAdmin
+from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore, QueueDemand
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.engine.telemetry.task_runs import RecentRuns
     from outbox_core.feature_runtime import Runtime
     from outbox_core.telemetry.metrics import Overview
@@ -43,7 +45,7 @@ _MOST_STARTS_PER_S = 1e9
 """It keeps the estimate finite if a cost is almost 0."""
 
 
-def wanted_processes(store: MongoStore, runtime: Runtime, now: datetime, default_queue: str) -> Counter[str]:
+def wanted_processes(store: Store, runtime: Runtime, now: datetime, default_queue: str) -> Counter[str]:
     """Count what runs, and what could start within its limits. A batch needs one process.
 
     Parked calls count once for each key that is due. The work of `default_queue` counts under "". So do due schedules,
@@ -56,7 +58,7 @@ def wanted_processes(store: MongoStore, runtime: Runtime, now: datetime, default
     for demand in work.demands:
         estimate.add(demand)
     wanted = estimate.by_queue
-    if store.metrics.has_due_schedule(now):
+    if store.part(MongoMetricsStore).has_due_schedule(now):
         wanted[""] += 1
     return wanted
 
@@ -64,7 +66,7 @@ def wanted_processes(store: MongoStore, runtime: Runtime, now: datetime, default
 class _Work:
     """The running and the due work, with the holds, overrides and costs that apply to it."""
 
-    def __init__(self, store: MongoStore, quotas: Mapping[str, tuple[Quota, ...]], now: datetime) -> None:
+    def __init__(self, store: Store, quotas: Mapping[str, tuple[Quota, ...]], now: datetime) -> None:
         self._store = store
         self._quotas = quotas
         self.now = now
@@ -74,7 +76,7 @@ class _Work:
         """Running work comes first."""
         self.controls = self._read_controls()
         lasting = {ref.key for demand in self.demands for ref in self.refs(demand) if ref.quota.is_lasting}
-        self._in_progress = store.limit_admin.in_progress(lasting, now)
+        self._in_progress = store.part(MongoLimitAdmin).in_progress(lasting, now)
 
     def free_permits(self, ref: LimiterRef) -> int:
         """Return how many more calls may be in progress under a lasting limiter."""
@@ -104,15 +106,15 @@ class _Work:
     def _read_demands(self) -> list[QueueDemand]:
         """Where a limit is per key, a sample of single calls replaces the count of due ones."""
         store = self._store
-        counted = store.metrics.demand(self.now)
+        counted = store.part(MongoMetricsStore).demand(self.now)
         keyed = sorted({demand.queue for demand in counted if demand.due and StoredQueue.parse(demand.queue).is_keyed})
-        parked = store.limited_calls.parked_queues()
+        parked = store.part(MongoLimitedCalls).parked_queues()
         if not (keyed or parked):
             return list(counted)
         paused = [pause.scope.tenant_id for pause in store.pauses.all() if pause.scope.kind is PauseKind.TENANT]
         single: list[StoredEffect] = []
         for queue in keyed:
-            calls = store.limited_calls.due_calls(queue, self.now, _SAMPLE, paused)
+            calls = store.part(MongoLimitedCalls).due_calls(queue, self.now, _SAMPLE, paused)
             self._sample += calls
             if any(quota.per_key for quota in needed_quotas(self._quotas, queue)):
                 single += calls
@@ -133,7 +135,7 @@ class _Work:
 
     def _first_of_due_lines(self, queue: str, paused: Sequence[str]) -> list[StoredEffect]:
         """After a change of a whole limit, every line counts until a worker has computed its time again."""
-        calls = self._store.limited_calls
+        calls = self._store.part(MongoLimitedCalls)
         quotas = StoredQueue.parse(queue).key in self._quotas and needed_quotas(self._quotas, queue)
         is_outdated = quotas and calls.has_outdated_line(queue, rules_digest(quotas, self._whole_controls))
         until = self.now + LONGEST_SLEEP if is_outdated else self.now
@@ -155,7 +157,7 @@ class _Estimate:
     """Adds up the processes of each queue. Work that is added earlier uses up the limits that later work shares."""
 
     def __init__(
-        self, store: MongoStore, runtime: Runtime, workers: Sequence[Worker], work: _Work, default_queue: str
+        self, store: Store, runtime: Runtime, workers: Sequence[Worker], work: _Work, default_queue: str
     ) -> None:
         self._store = store
         self._work = work
@@ -172,7 +174,7 @@ class _Estimate:
 
     @cached_property
     def _recent_runs(self) -> Mapping[Series, RecentRuns]:
-        return self._store.metrics.recent_runs(self._work.now, _MINUTES)
+        return self._store.part(MongoMetricsStore).recent_runs(self._work.now, _MINUTES)
 
     def add(self, demand: QueueDemand) -> None:
         """Count the processes for one tenant's work in one stored queue."""

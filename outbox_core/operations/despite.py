@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Tenant
 
 _LISTED = 10
 _LOOSE_CALL = Check.CALL_OUTSIDE_STEP.id
@@ -37,7 +37,7 @@ class RetryReview:
     """What a retry of one failed task would go on in spite of, given the steps that the operator has named."""
 
     def __init__(
-        self, store: TenantStore, task: StoredEffect, despite: Sequence[str] = (), forgotten: Sequence[int] = ()
+        self, store: Tenant, task: StoredEffect, despite: Sequence[str] = (), forgotten: Sequence[int] = ()
     ) -> None:
         """`forgotten` has the positions of the steps that a retry from a step runs again."""
         self._task = task

@@ -16,6 +16,7 @@ from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import State
 from outbox_core.engine.pauses.scopes import holds
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import mismatch
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
@@ -33,18 +34,19 @@ from outbox_core.subscriptions.moving import (
     was_handed_over,
     with_others,
 )
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.scan import KINDS, TaskScan
 from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.retiring import Handover
 
 _PAGE = 200
@@ -55,7 +57,7 @@ _log = logging.getLogger("outbox.subscriptions")
 class Handovers:
     """One transaction cancels an event's former work and gives it to the successors, so that only one side can run."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
+    def __init__(self, store: Store, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
         self._cursors: dict[str, str] = {}
@@ -89,11 +91,11 @@ class Handovers:
             self._cursors[handover.token] = page.next_after
         return False
 
-    def _hand_over(self, handover: Handover, tenant: TenantStore, rows: Sequence[StoredEffect]) -> bool:
+    def _hand_over(self, handover: Handover, tenant: Tenant, rows: Sequence[StoredEffect]) -> bool:
         """Returns False if some work is claimed, as that of a killed worker is until its lease expires."""
-        enabled = tenant.subscriptions.enabled()
+        enabled = tenant.part(MongoSubscriptions).enabled()
         declared = {one.sub_id: one for one in enabled if one.declared}
-        pauses = tenant.subscriptions.pauses()
+        pauses = tenant.pauses()
 
         def is_held(sub_id: str) -> bool:
             is_replaced = any(one.sub_id == sub_id and not one.declared for one in enabled)
@@ -115,7 +117,7 @@ class Handovers:
             _log.info("task %s takes over %d events of task %s", names, moved, handover.sub_id)
         return moved == len(moves)
 
-    def _without_repeated_writes(self, handover: Handover, tenant: TenantStore, moves: Sequence[Move]) -> list[Move]:
+    def _without_repeated_writes(self, handover: Handover, tenant: Tenant, moves: Sequence[Move]) -> list[Move]:
         """Return the moves after which no `run_once` write is made again, and report the work that must stay."""
         events = [move.event for move in moves]
         of_others: dict[int, list[tuple[Handover, Delivery]]] = defaultdict(list)
@@ -144,7 +146,7 @@ class Handovers:
     def _move(
         self,
         handover: Handover,
-        tenant: TenantStore,
+        tenant: Tenant,
         declared: Mapping[str, Subscription],
         moves: Sequence[Move],
         opened: OutboxTransaction,
@@ -161,9 +163,7 @@ class Handovers:
                 self._give(opened, tenant, declared[successor.sub_id], taken)
         return len(ready)
 
-    def _give(
-        self, opened: OutboxTransaction, tenant: TenantStore, successor: Subscription, moves: Sequence[Move]
-    ) -> None:
+    def _give(self, opened: OutboxTransaction, tenant: Tenant, successor: Subscription, moves: Sequence[Move]) -> None:
         """Give events to a successor. One that an operator has asked for again is given even if it was before."""
         receipts = {move.event.event_id: move.receipts for move in moves if move.has_begun}
         backfilled_ids = {one.origin_event_id for move in moves for one in move.work if one.rank == BACKFILL_RANK}
@@ -176,20 +176,20 @@ class Handovers:
             give_events(tenant, self._runtime, successor, events, backfilled_ids, receipts, repeat, opened)
 
 
-def _candidates(handover: Handover, tenant: TenantStore, rows: Sequence[StoredEffect]) -> list[Move]:
+def _candidates(handover: Handover, tenant: Tenant, rows: Sequence[StoredEffect]) -> list[Move]:
     """Return the events whose work the successors can replace, if its receipts allow that."""
     # A worker can store and run a call before it has ended the call's match.
-    calls = tenant.effects.stored([row.call_key for row in rows if row.is_match])
+    calls = tenant.part(MongoAdministeredEffects).stored([row.call_key for row in rows if row.is_match])
     all_work = {one.effect_id: one for one in (*calls.values(), *rows) if not was_handed_over(one)}
     by_event = defaultdict(list)
     for work in all_work.values():
         by_event[work.origin_event_id].append(work)
-    events = [event for event in tenant.log.get(by_event.keys()).values() if isinstance(event, Event)]
+    events = [event for event in tenant.part(MongoEventLog).get(by_event.keys()).values() if isinstance(event, Event)]
     moves = [Move(event, by_event[event.event_id]) for event in events]
     return [move for move in moves if all(can_move(one, move.event, handover) for one in move.work)]
 
 
-def _deliveries(tenant: TenantStore, sub_id: str, events: Sequence[Event]) -> list[tuple[int, Delivery]]:
+def _deliveries(tenant: Tenant, sub_id: str, events: Sequence[Event]) -> list[tuple[int, Delivery]]:
     """Return a subscription's deliveries of these events, each with its event's number."""
     by_seq = read_deliveries(tenant, sub_id, events, ()) if events else {}
     return [(seq, delivery) for seq, deliveries in by_seq.items() for delivery in deliveries]
@@ -199,10 +199,10 @@ def _takes(successor: Subscription, move: Move) -> bool:
     return mismatch(successor, move.event.attributes) is None
 
 
-def _ready(opened: OutboxTransaction, tenant: TenantStore, moves: Sequence[Move]) -> list[Move]:
+def _ready(opened: OutboxTransaction, tenant: Tenant, moves: Sequence[Move]) -> list[Move]:
     """Leave out the moves whose work has changed, and those that would overtake them under an ordering key."""
     all_work = [one for move in moves for one in move.work]
-    current = tenant.effects.stored([one.effect_id for one in all_work], opened.transaction)
+    current = tenant.part(MongoAdministeredEffects).stored([one.effect_id for one in all_work], opened.transaction)
     changed = [one for one in all_work if not _waits_unchanged(one, current.get(one.effect_id))]
     event_ids = {one.origin_event_id for one in changed}
     keys = {one.ordering_key for one in changed if one.ordering_key}
@@ -219,12 +219,12 @@ def _waits_unchanged(read: StoredEffect, current: StoredEffect | None) -> bool:
 
 
 def _undo_cancellations(
-    opened: OutboxTransaction, tenant: TenantStore, sub_id: str, events: Sequence[Event], receipts: Mapping[str, str]
+    opened: OutboxTransaction, tenant: Tenant, sub_id: str, events: Sequence[Event], receipts: Mapping[str, str]
 ) -> set[str]:
     """Restore a task's work that an earlier handover has cancelled, as in a rollback. Returns the ids of its events."""
     launch_ids = [launch_id for event in events for launch_id in launch_ids_of(event, sub_id)]
     call_ids = [call_key_of(tenant.tenant_id, launch_id) for launch_id in launch_ids]
-    stored = tenant.effects.stored([*launch_ids, *call_ids])
+    stored = tenant.part(MongoAdministeredEffects).stored([*launch_ids, *call_ids])
     cancelled = {effect_id: work.origin_event_id for effect_id, work in stored.items() if was_handed_over(work)}
     inherited = {effect_id: receipts[event_id] for effect_id, event_id in cancelled.items() if event_id in receipts}
     cause = TransitionValues(by=_BY, why="the task subscribes to its event again")

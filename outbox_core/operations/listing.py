@@ -26,15 +26,17 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import Event, Undecodable
-from outbox_core.store import FINISHED_AT
+from outbox_core.events.store.log import MongoEventLog
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.effects.listing import FINISHED_AT
 from outbox_core.tasks.store.effects.model import MAX_SCANNED, EffectPage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import LogEntry
-    from outbox_core.store import TenantStore
 
     _EffectsBySeq = Mapping[int, Sequence[StoredEffect]]
 
@@ -60,7 +62,7 @@ listing or "", and the number of earlier effects that have the same three values
 
 
 def list_effects(
-    store: TenantStore, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
+    store: Tenant, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
 ) -> EffectPage:
     """Return up to `limit` effects, in the index order of `state` if given, otherwise newest event first.
 
@@ -73,19 +75,23 @@ def list_effects(
     page = EffectPage([], "", 0) if after.startswith(prefix) else _by_event(store, sub_id, after, limit)
     if page.next_after or sub_id not in {None, TASKS}:
         return page
-    found = store.effects.list(after=after if after.startswith(prefix) else prefix, limit=limit - len(page.rows))
+    found = store.part(MongoAdministeredEffects).list(
+        after=after if after.startswith(prefix) else prefix, limit=limit - len(page.rows)
+    )
     tasks = [document for document in found if StoredEffect(document).effect_id.startswith(prefix)]
     documents = [*page.rows, *tasks]
     next_after = StoredEffect(documents[-1]).effect_id if len(documents) == limit else ""
     return EffectPage(documents, next_after, page.looked + len(tasks))
 
 
-def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, limit: int) -> EffectPage:
+def _of_state(store: Tenant, state: str, sub_id: str | None, after: str, limit: int) -> EffectPage:
     """Return a page of one state. The store's `EffectPosition` cursor is passed through unchanged."""
     documents: list[Mapping[str, Any]] = []
     scanned = 0
     while True:
-        page = store.effects.page(state, sub_id=sub_id, after=after, limit=limit - len(documents))
+        page = store.part(MongoAdministeredEffects).page(
+            state, sub_id=sub_id, after=after, limit=limit - len(documents)
+        )
         documents += page.rows
         scanned += page.looked
         after = page.next_after
@@ -93,7 +99,7 @@ def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, li
             return EffectPage(documents, after, scanned)
 
 
-def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) -> EffectPage:
+def _by_event(store: Tenant, sub_id: str | None, after: str, limit: int) -> EffectPage:
     """Return a page of the events' effects, newest event first. The cursor is an `EffectPosition` in the log."""
     cursor = parse_position(after, BY_EVENT)
     below = _MAX_SEQ if cursor is None else min(cursor.number, _MAX_SEQ) + 1
@@ -103,7 +109,9 @@ def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) ->
     # Start small: an event may have many effects, and a page should not read far more than it returns.
     batch_size = max(1, limit // 10)
     while scanned < MAX_SCANNED_PER_CALL:
-        entries = store.log.read_before(below, batch_size if sub_id is None else _EVENT_BATCH, bare=True)
+        entries = store.part(MongoEventLog).read_before(
+            below, batch_size if sub_id is None else _EVENT_BATCH, bare=True
+        )
         if not entries:
             return EffectPage(documents, "", scanned)
         found = effects_of(store, entries) if sub_id is None else _launches_of(store, entries, sub_id)
@@ -121,17 +129,17 @@ def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) ->
     return EffectPage(documents, position_text(EffectPosition(BY_EVENT, below - 1, 0)), scanned)
 
 
-def _launches_of(store: TenantStore, entries: Sequence[LogEntry], sub_id: str) -> _EffectsBySeq:
+def _launches_of(store: Tenant, entries: Sequence[LogEntry], sub_id: str) -> _EffectsBySeq:
     """Read one subscription's effects for these entries."""
     seq_by_event = seqs_by_event_id(store.tenant_id, entries)
     found: dict[int, list[StoredEffect]] = {}
-    for launch in store.effects.launches_of(seq_by_event, sub_id):
+    for launch in store.part(MongoAdministeredEffects).launches_of(seq_by_event, sub_id):
         event_id = split_key(launch.effect_id)[1]
         found.setdefault(seq_by_event[event_id], []).append(launch)
     return found
 
 
-def effects_of(store: TenantStore, entries: Sequence[LogEntry]) -> _EffectsBySeq:
+def effects_of(store: Tenant, entries: Sequence[LogEntry]) -> _EffectsBySeq:
     """Read the entries' effects in bulk. Those of one entry are ordered by id."""
     tenant = store.tenant_id
     seq_by_event = seqs_by_event_id(tenant, entries)
@@ -139,7 +147,7 @@ def effects_of(store: TenantStore, entries: Sequence[LogEntry]) -> _EffectsBySeq
     dead = {dead_event_key(tenant, document_id): seq for document_id, seq in broken.items()}
     dead |= {dead_event_key(tenant, join_key(tenant, event_id)): seq for event_id, seq in seq_by_event.items()}
     found: dict[int, list[StoredEffect]] = {}
-    for effect in map(StoredEffect, store.effects.history_of(seq_by_event, broken)):
+    for effect in map(StoredEffect, store.part(MongoAdministeredEffects).history_of(seq_by_event, broken)):
         effect_id = effect.effect_id
         seq = dead[effect_id] if effect_id in dead else seq_by_event[split_key(effect_id)[1]]
         found.setdefault(seq, []).append(effect)
@@ -170,7 +178,7 @@ class StateRange:
     the listings by time. A listing's *head* is its first effect in the range.
     """
 
-    def __init__(self, store: MongoStore, state: State, since: datetime | None, until: datetime | None) -> None:
+    def __init__(self, store: Store, state: State, since: datetime | None, until: datetime | None) -> None:
         self._store = store
         self._state = state
         self._sign = -1 if state in FINISHED_AT else 1
@@ -196,7 +204,7 @@ class StateRange:
         """Yield the effects from `start` on, with their positions. A listing is read only once its head is next."""
         first, last = sorted(EffectPosition("", self._sign * ms, 0).at for ms in (start[0], self._end))
         heap: list[tuple[_Position, Any, Any]] = []
-        for at, tenant, sub_id in self._store.search.heads(self._state, tenant_id, first, last):
+        for at, tenant, sub_id in self._store.part(MongoSearch).heads(self._state, tenant_id, first, last):
             head = (self._sign * in_ms(at), tenant, sub_id, 0)
             if head < start:
                 head = start if head[1:3] == start[1:3] else (start[0] + 1, tenant, sub_id, 0)
@@ -215,7 +223,11 @@ class StateRange:
         size = 16
         while after:
             self._reads += 1
-            page = self._store.tenant(tenant).effects.page(self._state, sub_id=sub_id or None, after=after, limit=size)
+            page = (
+                self._store.tenant(tenant)
+                .part(MongoAdministeredEffects)
+                .page(self._state, sub_id=sub_id or None, after=after, limit=size)
+            )
             for document in page.rows:
                 at = self._sign * in_ms(_listed_at(StoredEffect(document)))
                 if at != ms:

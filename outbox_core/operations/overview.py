@@ -19,7 +19,7 @@ from outbox_core.telemetry.metrics import CONSUMER_FIGURES, with_consumers
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.telemetry.metrics import MetricsStore, Overview
 
@@ -47,7 +47,7 @@ def with_postgres_consumers(overview: Overview, metrics: MetricsStore, top: int)
         return overview.without(*CONSUMER_FIGURES)
 
 
-def with_tasks_demand(overview: Overview, store: MongoStore, runtime: Runtime) -> Overview:
+def with_tasks_demand(overview: Overview, store: Store, runtime: Runtime) -> Overview:
     """Add the health of schedules and the processes that work could use, and label the default queue ""."""
     now = overview.now
     default_queue = cache(partial(only_default_queue, store.workers))

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.ids import Id
     from outbox_core.engine.pauses.scopes import Pause
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.subscriptions.pausing import Resumed
 
 
@@ -123,9 +123,9 @@ class PauseMethods(Wiring):
         request = operator_request(by, why, self.runtime.entropy.token())
         return resume_work(self._database_of(scope), self.runtime, scope, request, tell=tell)
 
-    def _database_of(self, scope: Scope) -> MongoStore:
+    def _database_of(self, scope: Scope) -> Store:
         """Pausing a consumer uses only the part of a store that PostgreSQL has too."""
-        return cast("MongoStore", self.lifecycle) if scope.kind is PauseKind.CONSUMER else self.store
+        return cast("Store", self.lifecycle) if scope.kind is PauseKind.CONSUMER else self.store
 
 
 def longer_pause(outbox: PauseMethods, scope: Scope, duration: timedelta | None) -> str:

@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.model.stored import NEVER_DUE
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Tenant
 
 MAX_DONE = 1_000_000
 """The done effects that are counted. A count of all would take longer as the history grows."""
@@ -54,16 +57,16 @@ def is_done(name: str) -> bool:
     return name.startswith(f"{State.DONE}:")
 
 
-def tenant_stats(store: TenantStore) -> TenantStats:
+def tenant_stats(store: Tenant) -> TenantStats:
     """Read a tenant's statistics. The reads are not atomic. Raises TransientError."""
     # Read the head, then the cursor, then the effects, so every event reported as drained has its effects counted.
-    head = store.log.head()
-    cursor = store.progress.look()
+    head = store.part(MongoEventLog).head()
+    cursor = store.part(MongoDrainProgress).look()
     drained_seq = 0 if cursor is None else cursor.seq
-    subscriptions = store.subscriptions.all()
-    rows = store.effects.counts(MAX_DONE)
+    subscriptions = store.part(MongoSubscriptions).all()
+    rows = store.part(MongoAdministeredEffects).counts(MAX_DONE)
     done = sum(count for name, count in rows.items() if is_done(name))
-    next_due = store.effects.next_due()
+    next_due = store.part(MongoAdministeredEffects).next_due()
     return TenantStats(
         tenant_id=store.tenant_id,
         now=head.now,

@@ -124,6 +124,7 @@ from outbox_core.tasks.signals.entities import send_to_entity
 from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
 from outbox_core.tasks.sql.rows import STORE_CHUNK, decode_calls
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.task import DurableTask, is_durable, mapped_task, outbox_of
 from outbox_core.tasks.waits import NotTakenError
 from outbox_core.workflows.calls import end_call
@@ -488,7 +489,7 @@ def _deliver(self: _OwnTask, task_id: str, signal_id: str, name: str, value: str
     signal = _delivered_by(run, signal_id, name, value)
     store = self.app.outbox.store
     is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)
-    if not is_delivered and (merged := followed(store.results, task_id, run.effect.tenant_id)):
+    if not is_delivered and (merged := followed(store.part(MongoResults), task_id, run.effect.tenant_id)):
         is_delivered = deliver_signal(run.store, run.runtime.checks, merged.task_id, signal)
     elif not is_delivered:
         if run.store.effects.recipient(task_id) is None and still_to_come(store, [task_id]):
@@ -643,7 +644,7 @@ def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
 
 def _reason_to_wait(run: ClaimedTask, task: Any) -> str:
     """A map calls the task's function directly, so no claim has checked the task's pauses and holds."""
-    if any(scope.holds_task(task.name, "") for scope in run.store.subscriptions.pauses()):
+    if any(scope.holds_task(task.name, "") for scope in run.store.pauses()):
         return "paused"
     if not task.outbox_flow.limited:
         return ""

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.extending import Accepting
     from outbox_core.engine.model.job import Finished
+    from outbox_core.engine.store.store import Stores
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores
 
 
 class Calls:

@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
+    from outbox_core.engine.store.store import Store
+
 _LEASE_POLL_S = 0.5
 _clock = SystemClock()
 _log = logging.getLogger("outbox.schema")
@@ -975,3 +977,18 @@ def _ensure(changes: SchemaChanges, collection: Collection) -> None:
         changes.build(collection.name, indexes)
     for name in collection.replaces:
         changes.drop_index(collection.name, name)
+
+
+class MongoSchema:
+    """The schema of a store's database, with the methods that `PostgresMaintenance` has for its own."""
+
+    def __init__(self, store: Store) -> None:
+        self._database = store.database
+
+    def ensure_schema(self, *, needed_only: bool = False) -> Sequence[str]:
+        """Call `apply_steps`."""
+        return apply_steps(self._database, needed_only=needed_only)
+
+    def pending_schema(self) -> Sequence[str]:
+        """Call `pending_steps`."""
+        return pending_steps(self._database)

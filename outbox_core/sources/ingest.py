@@ -7,17 +7,19 @@ from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import LifecycleRecorder, as_deleted, snapshot_after, stored_card
 from outbox_core.boards.model import apply_change
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.events.model import NewEvent
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import write_with_event
 
 if TYPE_CHECKING:
     from outbox_core.boards.model import Card, CardChange
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.sources.deliveries import Delivery
-    from outbox_core.store import TenantStore
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +34,7 @@ class Ingested:
     fresh: bool
 
 
-def ingest_delivery(store: TenantStore, runtime: Runtime, delivery: Delivery) -> Ingested:
+def ingest_delivery(store: Tenant, runtime: Runtime, delivery: Delivery) -> Ingested:
     """Apply a delivery to its card and append an event with a snapshot of the updated card.
 
     A redelivery returns the original sequence number and changes nothing, so consumed labels stay removed. A
@@ -65,17 +67,21 @@ def ingest_delivery(store: TenantStore, runtime: Runtime, delivery: Delivery) ->
     return Ingested(delivery.event_id, appended.seq, fresh=not appended.duplicate)
 
 
-def _referenced_card(store: TenantStore, delivery: Delivery) -> Card | None:
-    return store.cards.linked(delivery.card_link) if delivery.card_link else stored_card(store, delivery.subject)
+def _referenced_card(store: Tenant, delivery: Delivery) -> Card | None:
+    return (
+        store.part(MongoCards).linked(delivery.card_link)
+        if delivery.card_link
+        else stored_card(store, delivery.subject)
+    )
 
 
-def _change(store: TenantStore, card: Card | None, change: CardChange, transaction: Transaction) -> Card:
+def _change(store: Tenant, card: Card | None, change: CardChange, transaction: Transaction) -> Card:
     """Apply the change, writing the card only if it differs."""
     after = apply_change(store.tenant_id, card, change)
     if after.gone and card is not None and not card.gone:
         # GitHub's timestamp cannot identify a deletion: two deletions may share it.
-        after = as_deleted(after, store.log.head().now)
-    return after if after == card else store.cards.put(after, transaction)
+        after = as_deleted(after, store.part(MongoEventLog).head().now)
+    return after if after == card else store.part(MongoCards).put(after, transaction)
 
 
 def _changed_snapshot(delivery: Delivery, change: CardChange, before: Card | None, after: Card) -> Snapshot:

@@ -25,6 +25,7 @@ from outbox_core.events.append import (
     traced,
 )
 from outbox_core.events.model import NewEvent, TenantEvent
+from outbox_core.events.store.schedules import MongoSchedules
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, recorded_tenant, send_once
@@ -348,7 +349,7 @@ class EventMethods(TaskMethods):
         from outbox_core.events.schedules import Schedule  # noqa: PLC0415 - it loads cronsim
 
         found = []
-        for stored in self.store.schedules.find(self.tenant(tenant).tenant_id):
+        for stored in self.store.part(MongoSchedules).find(self.tenant(tenant).tenant_id):
             with suppress(InvalidInputError):
                 found.append(Schedule.of(stored))
         return found
@@ -356,7 +357,9 @@ class EventMethods(TaskMethods):
     def unschedule(self, tenant: Id, schedule_id: Id) -> bool:
         """Remove a schedule, and return whether it existed. An event that is already due may still be published."""
         check_no_transaction(self.runtime, "unschedule")
-        return self.store.schedules.remove(self.tenant(tenant).tenant_id, require_id(as_id(schedule_id), "schedule id"))
+        return self.store.part(MongoSchedules).remove(
+            self.tenant(tenant).tenant_id, require_id(as_id(schedule_id), "schedule id")
+        )
 
 
 def _as_tuple(values: Any) -> Any:  # noqa: ANN401 - validated by Subscription

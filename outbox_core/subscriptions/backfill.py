@@ -25,11 +25,13 @@ from outbox_core.engine.model.repeats import RECEIPTS_OF, REPEAT, WEBHOOK_ID, La
 from outbox_core.engine.store.unblocking import hint_effects
 from outbox_core.errors import RowsRefusedError
 from outbox_core.events.model import Event, Horizon
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import is_for_predecessor, mismatch
 from outbox_core.subscriptions.backfill_launches import first_placement
 from outbox_core.subscriptions.deliveries import Delivery, read_deliveries
 from outbox_core.subscriptions.matching import match_event, read_match_context
 from outbox_core.subscriptions.past_matches import PastMatch, PastMatches
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.webhooks import is_endpoint
 
 if TYPE_CHECKING:
@@ -38,14 +40,14 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import NewEffect
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 
 def give_events(  # noqa: PLR0913, PLR0917 - only a handover passes the optional ones
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     subscription: Subscription,
     events: Iterable[Event],
@@ -81,7 +83,7 @@ def give_events(  # noqa: PLR0913, PLR0917 - only a handover passes the optional
     return count
 
 
-def restored_trace(store: TenantStore, event: Event, name: LaunchName) -> dict[str, str]:
+def restored_trace(store: Tenant, event: Event, name: LaunchName) -> dict[str, str]:
     """Return what a backfill added to the trace context of a repeated launch that is now lost."""
     (history,) = _read_histories(store, PastMatches(store, name.sub_id), name.sub_id, [event])
     earlier = list(takewhile(lambda one: one.name != name, history.deliveries))
@@ -121,13 +123,13 @@ class _History:
         return trace
 
 
-def _read_histories(store: TenantStore, matches: PastMatches, sub_id: str, events: Sequence[Event]) -> list[_History]:
+def _read_histories(store: Tenant, matches: PastMatches, sub_id: str, events: Sequence[Event]) -> list[_History]:
     if not events:
         return []
     past = matches.of(events)
     matched_seqs = {seq for seq, match in past.items() if match in {PastMatch.MATCHED, PastMatch.WAITING}}
     deliveries = read_deliveries(store, sub_id, events, matched_seqs)
-    kept_since = store.log.head().now - DONE_TTL
+    kept_since = store.part(MongoEventLog).head().now - DONE_TTL
     return [
         _History(
             event=event,
@@ -178,7 +180,7 @@ class Launches:
 class EventGiver:
     """Gives one tenant's events to one subscription. Every call can be repeated, and may raise TransientError."""
 
-    def __init__(self, store: TenantStore, runtime: Runtime, subscription: Subscription) -> None:
+    def __init__(self, store: Tenant, runtime: Runtime, subscription: Subscription) -> None:
         self._store = store
         self._runtime = runtime
         self._subscription = replace(subscription, horizon=Horizon(0), created_at=None)
@@ -198,7 +200,7 @@ class EventGiver:
         selection = Selection(had=len(matching) - len(undecided))
         histories = _read_histories(self._store, self._past, self._sub_id, undecided)
         if self._endpoint and histories:
-            now = self._store.log.head().now
+            now = self._store.part(MongoEventLog).head().now
             histories = [history.as_seen_by(self._endpoint, now) for history in histories]
         for history in histories:
             event = history.event
@@ -237,7 +239,7 @@ class EventGiver:
         """Build the launches as a drain would, so that an event whose card is gone gets none. Writes nothing."""
         store = self._store
         ordered = _in_order(events)
-        launches = Launches(store.log.head().now)
+        launches = Launches(store.part(MongoEventLog).head().now)
         context = read_match_context(store, self._runtime, ordered, [self._subscription])
         without_projections = replace(context, bindings={})
         for event in ordered:
@@ -252,7 +254,7 @@ class EventGiver:
         events = [*selection.new, *selection.dropped, *selection.repeated]
         bot = self._runtime.bots.get(self._subscription.bot_id)
         if events and bot is not None and bot.flow.ordering_key:
-            whole = self._store.log.get(event.event_id for event in events).values()
+            whole = self._store.part(MongoEventLog).get(event.event_id for event in events).values()
             events = [event for event in whole if isinstance(event, Event) and not event.erased]
         launches = self.build(events)
         for index, effect in enumerate(launches.effects):
@@ -274,7 +276,7 @@ class EventGiver:
         self._record(unrecorded, transaction)  # First, because an event lists its launches in order.
         new_ids: frozenset[str] = frozenset()
         if launches.effects:
-            store.subscriptions.remember([self._subscription])
+            store.part(MongoSubscriptions).remember([self._subscription])
             new_ids = store.effects.materialize(launches.effects, launches.now, transaction)
         self._record(((LaunchName(one.sub_id, one.repeat), one.seq) for one in launches.effects), transaction)
         new = [effect for effect in launches.effects if effect.effect_id in new_ids]
@@ -290,7 +292,7 @@ class EventGiver:
         for name, seq in launches:
             seqs_by_name[name].append(seq)
         for name, seqs in seqs_by_name.items():
-            self._store.log.mark_backfilled(str(name), seqs, transaction)
+            self._store.part(MongoEventLog).mark_backfilled(str(name), seqs, transaction)
 
     def _launch_id(self, event: Event) -> str:
         return launch_key(event.tenant_id, event.event_id, self._sub_id)

@@ -16,6 +16,7 @@ from outbox_core.engine.model.flow import BACKFILL_RANK, LAUNCH_KEYS, OrderingKe
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import DIRECT
 from outbox_core.events.transaction import commit_outcome, run_in_transaction
 
@@ -25,11 +26,11 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Effect, NewEffect
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Rerouted
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import Undecodable
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 _BACKFILL_KEYS = f"{LAUNCH_KEYS}backfill "
 
@@ -65,7 +66,7 @@ def awaits_bots_place(runtime: Runtime, effect: Effect, subscription: Subscripti
     return effect.ordering_key.startswith(_BACKFILL_KEYS) and runtime.bots.get(subscription.bot_id) is not None
 
 
-def move_to_bots_place(store: TenantStore, runtime: Runtime, job: Job, outcome: Rerouted) -> None:
+def move_to_bots_place(store: Tenant, runtime: Runtime, job: Job, outcome: Rerouted) -> None:
     """Move such a launch and pass its key to the next one, in one transaction. Raises ClaimLostError."""
     effect = job.effect
 
@@ -76,7 +77,7 @@ def move_to_bots_place(store: TenantStore, runtime: Runtime, job: Job, outcome: 
     run_in_transaction(store, runtime, move)
 
 
-def record_backfilled(store: TenantStore, effects: Sequence[Effect], events: Mapping[str, Event | Undecodable]) -> None:
+def record_backfilled(store: Tenant, effects: Sequence[Effect], events: Mapping[str, Event | Undecodable]) -> None:
     """Record claimed launches in their events, if their backfill was killed before it could."""
     unrecorded = defaultdict(list)
     for effect in effects:
@@ -87,7 +88,7 @@ def record_backfilled(store: TenantStore, effects: Sequence[Effect], events: Map
             unrecorded[name].append(event.seq)
     for name, seqs in unrecorded.items():
         with suppress(AccessDeniedError):  # With the role of release 0.4.0, only the next backfill records them.
-            store.log.mark_backfilled(str(name), seqs)
+            store.part(MongoEventLog).mark_backfilled(str(name), seqs)
 
 
 def launch_ids_of(event: Event, sub_id: str) -> list[str]:

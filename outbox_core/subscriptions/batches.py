@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.store.store import Stores, Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores, TenantStore
     from outbox_core.subscriptions.bots import BotTransaction
     from outbox_core.subscriptions.launching import EventJob
 
@@ -84,7 +84,7 @@ class _BotBatch:
         self._limit = self._bot.limit(runtime.limits)
         self._calls: dict[EventJob, BatchCall] = {}
 
-    def run(self, store: TenantStore) -> Mapping[Job, Outcome]:
+    def run(self, store: Tenant) -> Mapping[Job, Outcome]:
         """Raises TransientError if its transaction did not commit, or may not have."""
         is_transactional = self._bot.transactional
         try:

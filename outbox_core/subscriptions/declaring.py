@@ -24,13 +24,15 @@ from outbox_core.events.store.model import Declaration, DeclarationState
 from outbox_core.events.subscriptions import CatchUp, Match, with_all_tenants
 from outbox_core.subscriptions.retiring import Deployment, Handover
 from outbox_core.subscriptions.shared import shared_subscriptions
+from outbox_core.subscriptions.store.declarations import MongoDeclarations
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.succession import Succession, overlapping, predecessors_of, was_succeeded
 from outbox_core.subscriptions.versions import declared_by, reporting, versions_of, without
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.subscriptions import Route, Subscription
     from outbox_core.feature_runtime import Runtime
 
@@ -48,31 +50,29 @@ _ID_IS_TAKEN = (
 _log = logging.getLogger("outbox.subscriptions")
 
 
-def subscriptions_of(store: MongoStore, tenant_id: str) -> list[Subscription]:
+def subscriptions_of(store: Store, tenant_id: str) -> list[Subscription]:
     """Return the subscriptions that apply to a tenant or, for ALL_TENANTS, the declared and shared ones."""
-    own = None if tenant_id == ALL_TENANTS else store.tenant(tenant_id).subscriptions.all()
-    of_all = [one.subscription for one in store.declarations.all().values() if one.state in IN_USE]
+    own = None if tenant_id == ALL_TENANTS else store.tenant(tenant_id).part(MongoSubscriptions).all()
+    of_all = [one.subscription for one in store.part(MongoDeclarations).all().values() if one.state in IN_USE]
     of_all += shared_subscriptions(store).values()
     pauses = [one.scope for one in store.pauses.all() if one.scope.applies_to(tenant_id)] if of_all else []
     of_all = [replace(one, paused=holds(pauses, one.sub_id, one.bot_id)) for one in of_all]
     return of_all if own is None else with_all_tenants(own, of_all)
 
 
-def remove_declared(store: MongoStore, sub_id: str) -> None:
+def remove_declared(store: Store, sub_id: str) -> None:
     """End a declared subscription until a worker starts that declares it. Raises SubscriptionNotFoundError."""
-    stored = store.declarations.all().get(sub_id)
+    stored = store.part(MongoDeclarations).all().get(sub_id)
     if stored is None or stored.state not in IN_USE:
         raise SubscriptionNotFoundError(f"no task declares the subscription {sub_id!r}; for another, name its tenant")
-    if not store.declarations.put(replace(stored, state=DeclarationState.REMOVED)):
+    if not store.part(MongoDeclarations).put(replace(stored, state=DeclarationState.REMOVED)):
         raise ContentionError(f"a worker has just changed the subscription {sub_id!r}; try again")
 
 
 class SubscriptionSync:
     """One process's part. `sync` also finds the `routes` of its subscribed tasks."""
 
-    def __init__(
-        self, store: MongoStore, runtime: Runtime, hand_over: Callable[[Handover], bool] | None = None
-    ) -> None:
+    def __init__(self, store: Store, runtime: Runtime, hand_over: Callable[[Handover], bool] | None = None) -> None:
         """`hand_over` returns whether it has finished. Without it, a version that needs that is left to the workers."""
         self._hand_over = hand_over
         self._store = store
@@ -110,11 +110,11 @@ class SubscriptionSync:
         """Return a value that changes with the live workers and the subscriptions, without reading those."""
         workers = self._store.workers.all(without=CODE_FIELDS)
         live = {worker.worker_id: worker.queues for worker in workers if worker.alive}
-        return live, self._store.declarations.summary(), len(self._runtime.tasks.keys())
+        return live, self._store.part(MongoDeclarations).summary(), len(self._runtime.tasks.keys())
 
     def _sync(self, before: Mapping[str, float]) -> None:
         runtime = self._runtime
-        declarations = self._store.declarations
+        declarations = self._store.part(MongoDeclarations)
         targets = {name for name in declarations.targets() | self._own.keys() if not runtime.bots.get(name)}
         if not targets:
             return
@@ -206,8 +206,8 @@ class SubscriptionSync:
         routed = replace(subscription, route=self.routes.get(subscription.sub_id, subscription.route))
         if subscription.other_matches:  # A handover compares the new code with versions that are dropped by then.
             with suppress(AccessDeniedError):
-                self._store.tenant(DEFAULT_TENANT).subscriptions.remember([subscription])
-        if not self._store.declarations.put(replace(declaration, subscription=routed)):
+                self._store.tenant(DEFAULT_TENANT).part(MongoSubscriptions).remember([subscription])
+        if not self._store.part(MongoDeclarations).put(replace(declaration, subscription=routed)):
             raise ContentionError(f"another process has just changed the subscription {subscription.sub_id!r}")
         _log.info("the subscription of task %s for all tenants is %s", subscription.sub_id, declaration.state)
         return replace(declaration, rev=declaration.rev + 1)
@@ -279,7 +279,7 @@ class SubscriptionSync:
         if self._hand_over is None:
             return False
         # A backlog or a paused tenant may still have undrained events from before the successors were stored.
-        stored = self._store.declarations.all()
+        stored = self._store.part(MongoDeclarations).all()
         for successor in filter(None, (stored.get(one.sub_id) for one in handover.successors)):
             if successor.subscription.catch_up is CatchUp.UNMATCHED:
                 self._put(replace(successor, subscription=replace(successor.subscription, catch_up=CatchUp.ALL)))

@@ -11,13 +11,14 @@ from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, ENQUEUED, Drop
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.subscriptions.drops import UNSUBSCRIBED
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import Event
-    from outbox_core.store import TenantStore
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +57,13 @@ class Delivery:
 
 
 def read_deliveries(
-    store: TenantStore, sub_id: str, events: Sequence[Event], matched_seqs: Container[int]
+    store: Tenant, sub_id: str, events: Sequence[Event], matched_seqs: Container[int]
 ) -> dict[int, list[Delivery]]:
     """Return each event's deliveries by its number, oldest first. The drain has matched those in `matched_seqs`."""
     first = LaunchName(sub_id)
     # Launches are read before tasks, because each stores its call before it is done.
     launches: dict[str, dict[LaunchName, StoredEffect]] = defaultdict(dict)
-    for stored in store.effects.launches_of([event.event_id for event in events], sub_id):
+    for stored in store.part(MongoAdministeredEffects).launches_of([event.event_id for event in events], sub_id):
         launches[stored.event_id][LaunchName.parse(stored.effect_id)] = stored
     recorded = {event.seq: _recorded(event, first, is_matched=event.seq in matched_seqs) for event in events}
     names = {event.seq: dict.fromkeys([first, *recorded[event.seq], *launches[event.event_id]]) for event in events}

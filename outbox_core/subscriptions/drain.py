@@ -21,9 +21,12 @@ from outbox_core.engine.telemetry.context import bound
 from outbox_core.engine.telemetry.meters import Alarm, Count
 from outbox_core.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
 from outbox_core.events.model import Mark, contiguous_length, missing_between, over_age, with_mark
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import JournalEntry
 from outbox_core.subscriptions.matching import match_events
 from outbox_core.subscriptions.notices import report_drained
+from outbox_core.subscriptions.store.group import MongoGroup
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -31,13 +34,12 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewEffect
     from outbox_core.engine.store.effects import MongoEffectStore
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Group, Store, Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import Cursor, Head
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore, Undrained
     from outbox_core.subscriptions.matching import MatchedEvents
-    from outbox_core.subscriptions.store.group import MongoGroup
+    from outbox_core.subscriptions.store.group import Undrained
 
     Materialize = Callable[[MongoEffectStore, Sequence[NewEffect], datetime, Mapping[str, Undrained]], frozenset[str]]
 
@@ -71,7 +73,7 @@ class DrainReport:
     rows: int = 0
 
 
-def drain_tenant(store: TenantStore, runtime: Runtime) -> DrainReport | None:
+def drain_tenant(store: Tenant, runtime: Runtime) -> DrainReport | None:
     """Drain one tenant for about SLICE_TIME. Returns None if it is paused.
 
     Concurrent drains are safe: effects are deduplicated by key, and only one drain advances the cursor. Draining
@@ -107,22 +109,22 @@ def drain_tenant(store: TenantStore, runtime: Runtime) -> DrainReport | None:
     return last
 
 
-def drain_batch(store: TenantStore, runtime: Runtime) -> DrainReport | None:
+def drain_batch(store: Tenant, runtime: Runtime) -> DrainReport | None:
     """Take one step from the current cursor, and clear the undrained flag at the end. Returns None if paused."""
     with bound(tenant=store.tenant_id, worker=runtime.worker):
-        cursor = store.progress.load()
+        cursor = store.part(MongoDrainProgress).load()
         if cursor.paused:
             return None
         report = drain_step(store, runtime, cursor)
-        if report.step is Step.CAUGHT_UP and not store.log.clear_undrained(report.reached_seq):
+        if report.step is Step.CAUGHT_UP and not store.part(MongoEventLog).clear_undrained(report.reached_seq):
             # More sequence numbers were allocated meanwhile.
             return replace(report, step=Step.ADVANCED if report.reached_seq > cursor.seq else Step.WAITING)
         return report
 
 
-def drain_step(store: TenantStore, runtime: Runtime, cursor: Cursor) -> DrainReport:
+def drain_step(store: Tenant, runtime: Runtime, cursor: Cursor) -> DrainReport:
     """Materialize the contiguous entries after the cursor, or handle the gap that follows it."""
-    entries = store.log.read_after(cursor.seq, runtime.limits.event_batch)
+    entries = store.part(MongoEventLog).read_after(cursor.seq, runtime.limits.event_batch)
     ready = _before_first_gap(cursor, entries)
     if not ready:
         return _handle_gap(store, runtime, cursor, [entry.seq for entry in entries])
@@ -134,10 +136,10 @@ def _before_first_gap(cursor: Cursor, entries: Sequence[LogEntry]) -> Sequence[L
     return entries[: contiguous_length(cursor.seq, [entry.seq for entry in entries])]
 
 
-def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequence[int]) -> DrainReport:
+def _handle_gap(store: Tenant, runtime: Runtime, cursor: Cursor, seqs: Sequence[int]) -> DrainReport:
     """Tombstone gaps older than GAP_GRACE. Otherwise record the log head, to date the gap, and wait."""
     limits = runtime.limits
-    head = store.log.head()
+    head = store.part(MongoEventLog).head()
     if head.last_seq < cursor.seq:
         detail = f"counter {head.last_seq}, cursor {cursor.seq}"
         runtime.meters.alarm(Alarm.COUNTER_BELOW_CURSOR, store.tenant_id, detail)
@@ -162,13 +164,13 @@ def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequ
     first_gap = range(cursor.seq + 1, seqs[0] if seqs else 0)
     if unused := _left_by_moves(head, first_gap):
         with suppress(TransientError):
-            store.log.fill(unused, check_first=True)
+            store.part(MongoEventLog).fill(unused, check_first=True)
             return DrainReport(Step.AGAIN, cursor.seq)
     mark = Mark(head.last_seq, head.now)
     marks = with_mark(cursor.marks, mark, cursor.seq, limits.mark_interval, limits.gap_grace)
     marks = _with_direct_gap(marks, head, first_gap, limits.gap_grace)
     if marks != cursor.marks:
-        store.progress.commit(cursor, seq=cursor.seq, marks=marks, poison=cursor.poison, entry=None)
+        store.part(MongoDrainProgress).commit(cursor, seq=cursor.seq, marks=marks, poison=cursor.poison, entry=None)
     return DrainReport(Step.WAITING, cursor.seq)
 
 
@@ -195,10 +197,10 @@ def _with_direct_gap(marks: tuple[Mark, ...], head: Head, gap: range, grace: tim
     return (mark, *marks)[:MAX_MARKS]
 
 
-def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]) -> Step:
+def _tombstone_gaps(store: Tenant, runtime: Runtime, missing: Sequence[int]) -> Step:
     """Other tenants' drains share the thread, so this does not wait for a transaction that holds a number."""
     try:
-        filled = store.log.fill(missing, check_first=True)
+        filled = store.part(MongoEventLog).fill(missing, check_first=True)
     except TransientError as error:
         _log.info(
             "tenant %s: could not tombstone the gaps starting at %d; will retry: %s", store.tenant_id, missing[0], error
@@ -217,17 +219,19 @@ def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]
 
 
 def _materialize(
-    store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], *, at_log_end: bool
+    store: Tenant, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], *, at_log_end: bool
 ) -> DrainReport:
     matched, entry, new_ids = _insert_effects(store, runtime, cursor, entries)
     if entry is None:
         if matched.poison != cursor.poison:
-            store.progress.commit(cursor, seq=cursor.seq, marks=cursor.marks, poison=matched.poison, entry=None)
+            store.part(MongoDrainProgress).commit(
+                cursor, seq=cursor.seq, marks=cursor.marks, poison=matched.poison, entry=None
+            )
         return DrainReport(Step.BLOCKED, cursor.seq)
     reached_seq = entries[matched.length - 1].seq
     marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached_seq)
     poison = matched.poison.above(reached_seq)
-    advanced = store.progress.commit(cursor, seq=reached_seq, marks=marks, poison=poison, entry=entry)
+    advanced = store.part(MongoDrainProgress).commit(cursor, seq=reached_seq, marks=marks, poison=poison, entry=entry)
     hint_effects(store.effects, runtime.hints, [one for one in matched.effects if one.effect_id in new_ids], cursor.now)
     if new_ids:
         runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
@@ -240,7 +244,7 @@ def _materialize(
 
 
 def _insert_effects(
-    store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry]
+    store: Tenant, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry]
 ) -> tuple[MatchedEvents, JournalEntry | None, frozenset[str]]:
     """Match events and insert their effects. Returns the matched events, any journal entry, and the new effect ids.
 
@@ -273,13 +277,13 @@ def _insert_effects(
         return matched, entry, new_ids
 
 
-def _prepare_journal_entry(store: TenantStore, runtime: Runtime, matched: MatchedEvents) -> JournalEntry:
+def _prepare_journal_entry(store: Tenant, runtime: Runtime, matched: MatchedEvents) -> JournalEntry:
     """Store the batch's subscription set, and return the journal entry that refers to it.
 
     Call it before storing the effects, so that they can be explained even if the batch is never committed.
     """
     return JournalEntry(
-        rules=store.subscriptions.remember(matched.context.enabled),
+        rules=store.part(MongoSubscriptions).remember(matched.context.enabled),
         entry_id=runtime.entropy.token(),
         follows=matched.cursor.entry_id,
         first_seq=matched.cursor.seq + 1,
@@ -307,7 +311,7 @@ def _materialize_pending(
 
 
 def drain_group(
-    store: MongoStore, runtime: Runtime, tenant_ids: Sequence[str], materialize: Materialize = _materialize_pending
+    store: Store, runtime: Runtime, tenant_ids: Sequence[str], materialize: Materialize = _materialize_pending
 ) -> dict[str, Step]:
     """Drain one batch of each of these distinct tenants, and return the last step of those that are not paused.
 
@@ -315,7 +319,7 @@ def drain_group(
     every tenant failed with one. `materialize` inserts the effects of the shared commands, and returns the new ids.
     """
     group = store.group(tenant_ids)
-    plans = _plan_all(store, runtime, group, tenant_ids)
+    plans = _plan_all(store, runtime, group.part(MongoGroup), tenant_ids)
     steps: dict[str, Step] = {}
     errors: dict[str, OutboxError] = {}
     try:
@@ -341,7 +345,7 @@ def drain_group(
     return steps | dict.fromkeys(errors, Step.BLOCKED)
 
 
-def _plan_all(store: MongoStore, runtime: Runtime, group: MongoGroup, tenant_ids: Sequence[str]) -> dict[str, _Plan]:
+def _plan_all(store: Store, runtime: Runtime, group: MongoGroup, tenant_ids: Sequence[str]) -> dict[str, _Plan]:
     limit = min(_BACKLOG, runtime.limits.event_batch // len(tenant_ids) + 1)
     plans = {}
     try:
@@ -358,7 +362,7 @@ def _plan_all(store: MongoStore, runtime: Runtime, group: MongoGroup, tenant_ids
     return plans
 
 
-def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None:
+def _plan(store: Tenant, runtime: Runtime, read: Undrained) -> _Plan | None:
     """Plan the entries up to the first gap. Returns None if there are none, or a gap or failure must be recorded."""
     cursor = read.cursor
     entries = _before_first_gap(cursor, read.entries)
@@ -371,9 +375,7 @@ def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None
     return _Plan(matched, _prepare_journal_entry(store, runtime, matched), read)
 
 
-def _apply(
-    runtime: Runtime, group: MongoGroup, plans: Mapping[str, _Plan], materialize: Materialize
-) -> dict[str, Step]:
+def _apply(runtime: Runtime, group: Group, plans: Mapping[str, _Plan], materialize: Materialize) -> dict[str, Step]:
     """Store the effects, then move the cursors. Omits a tenant if the store refused one of its effects."""
     now = min(plan.matched.cursor.now for plan in plans.values())
     effects = [effect for plan in plans.values() for effect in plan.matched.effects]
@@ -390,11 +392,13 @@ def _apply(
         [one for one in effects if one.effect_id in new_ids and one.tenant_id in plans],
         now,
     )
-    moved = group.commit({tenant_id: (plan.matched.cursor, plan.entry) for tenant_id, plan in plans.items()})
+    moved = group.part(MongoGroup).commit(
+        {tenant_id: (plan.matched.cursor, plan.entry) for tenant_id, plan in plans.items()}
+    )
     runtime.meters.count(Count.EVENTS_DRAINED, sum(plans[tenant_id].matched.length for tenant_id in moved))
     for tenant_id in moved:
         report_drained(runtime, plans[tenant_id].read.entries, plans[tenant_id].matched)
-    behind = group.clear_undrained({tenant_id: plans[tenant_id].entry.last_seq for tenant_id in moved})
+    behind = group.part(MongoGroup).clear_undrained({tenant_id: plans[tenant_id].entry.last_seq for tenant_id in moved})
     steps = dict.fromkeys(plans, Step.AGAIN)
     steps |= dict.fromkeys(moved, Step.CAUGHT_UP)
     steps |= dict.fromkeys(behind, Step.WAITING)  # For events that were not yet stored when the log was read.

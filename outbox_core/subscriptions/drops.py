@@ -12,13 +12,14 @@ from outbox_core.engine.model.matches import call_id_of, launch_id_of
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.errors import AccessDeniedError, UnstorableRowError
+from outbox_core.events.store.log import MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.job import Finished
-    from outbox_core.store import Stores
+    from outbox_core.engine.store.store import Stores
 
 UNSUBSCRIBED = (DropReason.SUBSCRIPTION_DISABLED, DropReason.SUBSCRIPTION_NOT_FOUND)
 """The outcomes of the launches that a backfill replaces."""
@@ -52,7 +53,7 @@ def record_drops(stores: Stores, transaction: Transaction, finished: Sequence[Fi
             groups[one.job.effect.tenant_id, LaunchName.parse(drop.launch_id)].append(drop.seq)
     try:
         for (tenant_id, name), seqs in groups.items():
-            stores(tenant_id).log.mark_dropped(str(name), seqs, transaction)
+            stores(tenant_id).part(MongoEventLog).mark_dropped(str(name), seqs, transaction)
     except AccessDeniedError as error:
         raise UnstorableRowError(
             "its subscription is disabled or removed, but the worker's role cannot record the drop in the event; "

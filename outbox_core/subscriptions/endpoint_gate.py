@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.settle.held import HeldJobs
+    from outbox_core.engine.store.store import Stores
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores
 
 _SLOW_S = 4.0
 """An endpoint is slow if its last delivery took this long. That is less than the timeout of a connection."""

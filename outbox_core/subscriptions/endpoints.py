@@ -9,13 +9,14 @@ from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.limits.store.holds import hold_for
 from outbox_core.engine.model.stored_queues import ENDPOINT
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import TenantStore
 
 _DIGEST_CHARS = 16
 
@@ -45,7 +46,7 @@ def endpoint_key(url: object) -> str:
 class EndpointHolds:
     """The holds of endpoints. They apply to all workers and tenants, like those of a limit."""
 
-    def __init__(self, store: Callable[[], TenantStore], subscription: Subscription) -> None:
+    def __init__(self, store: Callable[[], Tenant], subscription: Subscription) -> None:
         self._store = store
         self._subscription = subscription
 
@@ -55,7 +56,7 @@ class EndpointHolds:
         A worker's copy of the pauses and holds may be seconds old, so this reads them.
         """
         try:
-            pauses, remaining = self._store().subscriptions.pauses_and_hold(endpoint_key(url))
+            pauses, remaining = self._store().part(MongoSubscriptions).pauses_and_hold(endpoint_key(url))
         except TransientError as error:
             raise NotSent(1, f"the endpoint's hold cannot be read: {error}") from error
         if self._subscription.is_held_by(pauses):

@@ -37,9 +37,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Finished, Job
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.store.store import Stores, Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores, TenantStore
-    from outbox_core.subscriptions.store.group import MongoGroup
 
 
 _log = logging.getLogger("outbox.slice")
@@ -56,8 +55,7 @@ class Launches:
     def prepare(self, accepting: Accepting) -> None:
         """Read the events, subscriptions and bindings of a claim, unless the drain that claimed it has done so."""
         claim = accepting.claim
-        stores = cast("Stores", accepting.stores)
-        group = cast("MongoGroup | None", accepting.group)
+        stores, group = accepting.stores, accepting.group
         contexts = cast("Mapping[str, ExecutionContext]", accepting.known)
         if contexts and group and _has_shared_launch(claim, contexts):
             accepting.pauses = group.pauses()
@@ -143,7 +141,7 @@ def _read_contexts(
             job.context = context.only(job.effect)
 
 
-def _pause_queued(store: TenantStore, effects: Sequence[Effect], context: ExecutionContext) -> None:
+def _pause_queued(store: Tenant, effects: Sequence[Effect], context: ExecutionContext) -> None:
     """Pause the other due effects of paused subscriptions, so that they need not be claimed."""
     sub_ids = {effect.sub_id for effect in effects if context.is_paused(effect)}
     if not sub_ids:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from outbox_core.boards.model import without_labels
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.common.payload import result_as_json
@@ -60,12 +61,15 @@ from outbox_core.errors import (
     UnclearCommitError,
 )
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, is_for_predecessor, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
 from outbox_core.subscriptions.backfill_launches import awaits_bots_place, move_to_bots_place, next_placement
 from outbox_core.subscriptions.bots import Run, event_argument, launch_arguments
 from outbox_core.subscriptions.endpoints import EndpointGoneError, EndpointHolds, NotSent, PausedMeanwhile
 from outbox_core.subscriptions.matching import placement_of
+from outbox_core.subscriptions.store.group import MongoGroup
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.webhooks import (
     pause_gone_endpoint,
     postpone_delivery,
@@ -83,11 +87,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.store.store import Group, Stores, Tenant
     from outbox_core.events.model import Undecodable
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores, TenantStore
     from outbox_core.subscriptions.bots import Bot, BotTransaction
-    from outbox_core.subscriptions.store.group import MongoGroup
     from outbox_core.tasks.lifespan import Lifespan
 
 _T = TypeVar("_T")
@@ -160,7 +163,7 @@ def _entry(mapping: Mapping[str, _T], key: str) -> dict[str, _T]:
 
 
 def read_context(
-    store: TenantStore, effects: Sequence[Effect], pauses: frozenset[Scope], shared: ExecutionContext | None = None
+    store: Tenant, effects: Sequence[Effect], pauses: frozenset[Scope], shared: ExecutionContext | None = None
 ) -> ExecutionContext:
     """Read the data for claimed effects, with at most one query per kind. Raises TransientError.
 
@@ -168,22 +171,22 @@ def read_context(
     """
     launches = [effect for effect in effects if effect.kind != PROJECTION]
     boards = {effect.attributes.snapshot.board for effect in effects if effect.kind == PROJECTION}
-    events = shared.events if shared else store.log.get({effect.event_id for effect in effects})
+    events = shared.events if shared else store.part(MongoEventLog).get({effect.event_id for effect in effects})
     maybe_run_ids = [effect.effect_id for effect in launches if _may_have_run(effect, events.get(effect.event_id))]
     if shared:
         subscriptions = shared.subscriptions
     else:
-        subscriptions = store.subscriptions.get({effect.sub_id for effect in launches}) if launches else {}
+        subscriptions = store.part(MongoSubscriptions).get({effect.sub_id for effect in launches}) if launches else {}
     return ExecutionContext(
         finished=store.effects.finished_runs(maybe_run_ids) if maybe_run_ids else frozenset(),
         subscriptions=subscriptions,
         events=events,
-        bindings=store.boards.bindings(boards) if boards else {},
+        bindings=store.part(MongoBoards).bindings(boards) if boards else {},
         pauses=pauses,
     )
 
 
-def read_shared(group: MongoGroup, effects: Sequence[Effect]) -> dict[str, ExecutionContext]:
+def read_shared(group: Group, effects: Sequence[Effect]) -> dict[str, ExecutionContext]:
     """Read the events and subscriptions of several tenants in one command."""
     event_ids: dict[str, set[str]] = defaultdict(set)
     sub_ids: dict[str, set[str]] = defaultdict(set)
@@ -191,7 +194,7 @@ def read_shared(group: MongoGroup, effects: Sequence[Effect]) -> dict[str, Execu
         if effect.call is None:
             event_ids[effect.tenant_id].add(effect.event_id)
             sub_ids[effect.tenant_id].add(effect.sub_id)
-    found = group.launches(event_ids, sub_ids) if event_ids else {}
+    found = group.part(MongoGroup).launches(event_ids, sub_ids) if event_ids else {}
     return {
         tenant_id: ExecutionContext(events=data.events, subscriptions=data.subscriptions)
         for tenant_id, data in found.items()
@@ -381,7 +384,7 @@ def missing_event(job: EventJob) -> Failed | None:
     return Failed(f"event {effect.event_id} {problem}", definitive=True, error_class="EventNotReadable")
 
 
-def _consume_labels(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome | None:
+def _consume_labels(store: Tenant, runtime: Runtime, job: EventJob) -> Outcome | None:
     """Remove the labels and mark the effect in one transaction. Returns None on success.
 
     A crash before the commit consumes nothing; after it, the next claim finds the mark.
@@ -389,17 +392,17 @@ def _consume_labels(store: TenantStore, runtime: Runtime, job: EventJob) -> Outc
     return _update_card(store, runtime, job, partial(remove_labels, store, job))
 
 
-def remove_labels(store: TenantStore, job: EventJob, card: Card, transaction: Transaction) -> Dropped | None:
+def remove_labels(store: Tenant, job: EventJob, card: Card, transaction: Transaction) -> Dropped | None:
     """Remove the subscription's labels from a card, and mark the launch."""
     updated = without_labels(card, job.subscription.consume_labels)
     if updated is None:
         return Dropped(DropReason.LABEL_SPENT)
-    store.cards.put(updated, transaction)
+    store.part(MongoCards).put(updated, transaction)
     store.effects.mark_consumed(transaction, job.claim, job.effect.effect_id)
     return None
 
 
-def promote_card(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome:
+def promote_card(store: Tenant, runtime: Runtime, job: EventJob) -> Outcome:
     """Assign the bot and its arguments to the card and settle the effect, in one transaction.
 
     A card that already has this bot is unchanged. Raises the same errors as `_update_card`.
@@ -408,7 +411,9 @@ def promote_card(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome
 
     def promote(card: Card, transaction: Transaction) -> None:
         if card.bot != subscription.bot_id:
-            store.cards.put(replace(card, bot=subscription.bot_id, bot_args=dict(subscription.vars)), transaction)
+            store.part(MongoCards).put(
+                replace(card, bot=subscription.bot_id, bot_args=dict(subscription.vars)), transaction
+            )
         settlements = {job.effect.effect_id: Settlement(edge=DONE, outcome=PROMOTED)}
         store.effects.settle_in(transaction, [(job.claim, settlements)])
 
@@ -420,7 +425,7 @@ def promote_card(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome
 
 
 def _update_card(
-    store: TenantStore, runtime: Runtime, job: EventJob, update: Callable[[Card, Transaction], Dropped | None]
+    store: Tenant, runtime: Runtime, job: EventJob, update: Callable[[Card, Transaction], Dropped | None]
 ) -> Outcome | None:
     """Call `update` with the effect's card in a transaction. Returns None after the commit, or else the outcome.
 
@@ -429,7 +434,7 @@ def _update_card(
     """
     try:
         with store.transactions.begin() as transaction:
-            card = store.cards.get(job.effect.attributes.subject, transaction)
+            card = store.part(MongoCards).get(job.effect.attributes.subject, transaction)
             dropped = Dropped(DropReason.CARD_GONE) if card.gone else update(card, transaction)
             if dropped is None:
                 transaction.commit()
@@ -525,7 +530,7 @@ def _launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch)
     return Delivered(launch.record(job.now(), result))
 
 
-def _in_transaction(store: TenantStore, runtime: Runtime, job: EventJob, launch: Launch) -> Outcome | None:
+def _in_transaction(store: Tenant, runtime: Runtime, job: EventJob, launch: Launch) -> Outcome | None:
     """Commit the bot's writes, its run record and the done mark together, so the launch happens exactly once."""
     effect = launch.effect
     limit = launch.bot.limit(runtime.limits)

@@ -23,8 +23,10 @@ from outbox_core.engine.model.flow import Placement
 from outbox_core.engine.model.outcomes import Rerouted
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import failing_term
 from outbox_core.subscriptions.moving import is_untouched, may_have_started
+from outbox_core.subscriptions.store.declarations import MongoDeclarations
 from outbox_core.subscriptions.versions import declares, reporting, versions_of
 from outbox_core.tasks.ownership import queue_of_owner
 
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.extending import Redirect
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.store.model import Declaration
     from outbox_core.feature_runtime import Runtime
 
@@ -42,7 +44,7 @@ if TYPE_CHECKING:
 class LeavingGate(Gate):
     """The gate that moves the jobs which need other code to the workers that have it."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
+    def __init__(self, store: Store, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
 
@@ -58,7 +60,7 @@ class Leaving:
     costs no command.
     """
 
-    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
+    def __init__(self, store: Store, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
 
@@ -168,7 +170,7 @@ class Leaving:
         with suppress(LookupError, TypeError):
             return _attributes_in(read_message(effect.call.message)["args"][0])
         event_id = effect.call.origin.event_id
-        event = self._store.tenant(effect.tenant_id).log.get([event_id]).get(event_id)
+        event = self._store.tenant(effect.tenant_id).part(MongoEventLog).get([event_id]).get(event_id)
         return event.attributes if isinstance(event, Event) else None
 
     def _consumers(self, effect: Effect) -> list[Worker]:
@@ -181,7 +183,7 @@ class Leaving:
 
     @cached_property
     def _declarations(self) -> Mapping[str, Declaration]:
-        return self._store.declarations.all()
+        return self._store.part(MongoDeclarations).all()
 
 
 def _subscription_of(effect: Effect) -> str:

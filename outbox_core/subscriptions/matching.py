@@ -10,6 +10,7 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import duration_text
 from outbox_core.common.user_code import catchable
@@ -19,7 +20,9 @@ from outbox_core.engine.model.outcomes import bounded, bounded_error_class
 from outbox_core.engine.telemetry.meters import Alarm
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Event, Tombstone, Undecodable
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import DIRECT, CatchUp, Match, Route, receivers
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.webhooks import key_scope
 
 if TYPE_CHECKING:
@@ -27,11 +30,11 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import Binding
     from outbox_core.engine.model.effect import Attributes
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import LogEntry, Poison
     from outbox_core.events.store.model import Cursor
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 OBSERVATIONAL = "observational"
 MACHINE_CAUSED = "machine_caused"
@@ -239,7 +242,7 @@ class MatchedEvents:
 
 
 def match_events(
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     cursor: Cursor,
     entries: Sequence[LogEntry],
@@ -276,7 +279,7 @@ def match_events(
 
 
 def _match_until_full(
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     entries: Sequence[LogEntry],
     refused: Mapping[int, str],
@@ -302,7 +305,7 @@ def _match_until_full(
     return matched
 
 
-def _match_entry(store: TenantStore, runtime: Runtime, entry: LogEntry, context: MatchContext) -> EventMatches:
+def _match_entry(store: Tenant, runtime: Runtime, entry: LogEntry, context: MatchContext) -> EventMatches:
     match entry:
         case Tombstone():
             return EventMatches(skip=VOID)
@@ -312,7 +315,7 @@ def _match_entry(store: TenantStore, runtime: Runtime, entry: LogEntry, context:
             return match_event(store, runtime, entry, context)
 
 
-def _dead_event(store: TenantStore, entry: Event | Undecodable, error: str, error_class: str) -> NewEffect:
+def _dead_event(store: Tenant, entry: Event | Undecodable, error: str, error_class: str) -> NewEffect:
     event_id = entry.event_id if isinstance(entry, Event) else ""
     return NewEffect(
         tenant_id=store.tenant_id,
@@ -337,7 +340,7 @@ class EventMatches:
 
 
 def match_event(
-    store: TenantStore, runtime: Runtime, event: Event, context: MatchContext, *, again: bool = False
+    store: Tenant, runtime: Runtime, event: Event, context: MatchContext, *, again: bool = False
 ) -> EventMatches:
     """Match the event's recorded attributes. Its card must still exist, but its current state is ignored.
 
@@ -353,7 +356,7 @@ def match_event(
         return EventMatches(failure=bounded(f"{name}: {error}"), failure_class=bounded_error_class(name))
 
 
-def _match(store: TenantStore, runtime: Runtime, event: Event, context: MatchContext, *, again: bool) -> EventMatches:
+def _match(store: Tenant, runtime: Runtime, event: Event, context: MatchContext, *, again: bool) -> EventMatches:
     attributes = event.attributes
     if _needs_card(attributes) and attributes.subject not in context.existing_cards:
         return EventMatches(skip=CARD_GONE)
@@ -395,7 +398,7 @@ class MatchContext:
 
 
 def read_match_context(
-    store: TenantStore, runtime: Runtime, entries: Sequence[LogEntry], enabled: Sequence[Subscription] | None = None
+    store: Tenant, runtime: Runtime, entries: Sequence[LogEntry], enabled: Sequence[Subscription] | None = None
 ) -> MatchContext:
     """Read the match context for these entries. Raises TransientError if the store is unavailable.
 
@@ -403,7 +406,7 @@ def read_match_context(
     """
     # Read after the events, so that every subscription created before an append is included.
     if enabled is None:
-        enabled = store.subscriptions.enabled(lambda error: _raise_alarm(store, runtime, error))
+        enabled = store.part(MongoSubscriptions).enabled(lambda error: _raise_alarm(store, runtime, error))
     events = [entry for entry in entries if isinstance(entry, Event)]
     enabled = _with_future_starts_ignored(store, enabled, events)
     all_attributes = [event.attributes for event in events]
@@ -413,14 +416,14 @@ def read_match_context(
     return MatchContext(
         enabled=enabled,
         index=index_of(enabled),
-        existing_cards=store.cards.standing(cards) if cards else frozenset(),
-        bindings=store.boards.bindings(boards) if boards else {},
+        existing_cards=store.part(MongoCards).standing(cards) if cards else frozenset(),
+        bindings=store.part(MongoBoards).bindings(boards) if boards else {},
         with_flow={one.sub_id: one for one in enabled if one.bot_id in with_flow},
     )
 
 
 def _with_future_starts_ignored(
-    store: TenantStore, enabled: Sequence[Subscription], events: Sequence[Event]
+    store: Tenant, enabled: Sequence[Subscription], events: Sequence[Event]
 ) -> Sequence[Subscription]:
     """Let each subscription for all tenants whose start is in the future get every event.
 
@@ -430,7 +433,7 @@ def _with_future_starts_ignored(
     oldest = min(events, key=lambda event: event.recorded_at, default=None)
     if oldest is None or not any(one.for_all_tenants and one.began_after(oldest) for one in enabled):
         return enabled
-    now = store.log.head().now
+    now = store.part(MongoEventLog).head().now
     return [replace(one, catch_up=CatchUp.ALL) if one.begins_in_future(now) else one for one in enabled]
 
 
@@ -439,7 +442,7 @@ def _has_flow(runtime: Runtime, bot_id: str) -> bool:
     return bot is None or bot.flow is not NO_FLOW
 
 
-def _raise_alarm(store: TenantStore, runtime: Runtime, error: str) -> None:
+def _raise_alarm(store: Tenant, runtime: Runtime, error: str) -> None:
     runtime.meters.alarm(Alarm.UNREADABLE_SUBSCRIPTION, store.tenant_id, error)
     message = f"tenant {store.tenant_id}: a subscription cannot be read, so it matches nothing: {error}"
     if runtime.log_throttle.is_time(message, runtime.clock.monotonic()):

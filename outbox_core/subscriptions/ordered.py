@@ -23,6 +23,7 @@ from outbox_core.events.transaction import commit_outcomes, run_in_transaction
 from outbox_core.subscriptions.backfill_launches import record_backfilled
 from outbox_core.subscriptions.launching import check_launch, launch_task, read_context, remove_labels
 from outbox_core.subscriptions.matching import launch_order
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.versions import declares
 
 if TYPE_CHECKING:
@@ -32,10 +33,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.launching import EventJob
 
 _GROUP = 50
@@ -54,9 +55,9 @@ def _calls_known_task(runtime: Runtime, subscription: Subscription) -> bool:
     return subscription.mode == DIRECT and not runtime.bots.get(name) and runtime.tasks.get(name) is not None
 
 
-def launch_in_order(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome | None:
+def launch_in_order(store: Tenant, runtime: Runtime, job: EventJob) -> Outcome | None:
     """Launch a group, and return the job's outcome, or None if another process's group has included it."""
-    known = [one for one in store.subscriptions.enabled() if _calls_known_task(runtime, one)]
+    known = [one for one in store.part(MongoSubscriptions).enabled() if _calls_known_task(runtime, one)]
     has_key = runtime.flow(job.subscription.bot_id).ordering_key
     others = [one for one in known if has_key and runtime.flow(one.bot_id).ordering_key]
     subscriptions = {one.sub_id: one for one in (*others, job.subscription)}
@@ -75,7 +76,7 @@ def launch_in_order(store: TenantStore, runtime: Runtime, job: EventJob) -> Outc
 
 
 def _launch_group(
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     job: EventJob,
     subscriptions: Mapping[str, Subscription],
@@ -130,7 +131,7 @@ def _may_call(runtime: Runtime, subscriptions: Mapping[str, Subscription], launc
     return mismatch(subscription, launch.attributes) is not None
 
 
-def _with_labels(store: TenantStore, job: EventJob, outcome: Outcome, transaction: Transaction) -> Outcome:
+def _with_labels(store: Tenant, job: EventJob, outcome: Outcome, transaction: Transaction) -> Outcome:
     """Consume the labels of a launch that has a call. If they are gone, it is dropped instead."""
     if not (job.result.follow_ons and job.subscription.consume_labels) or job.effect.consume_marked:
         return outcome

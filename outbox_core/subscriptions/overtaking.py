@@ -14,14 +14,15 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.dispatch.pacing import SearchGap
 from outbox_core.engine.run import timings
 from outbox_core.events.store.model import Backlog
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.job import Job
+    from outbox_core.engine.store.store import Stores
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores
 
 _OLD = timedelta(seconds=0.5)
 """A delivery that has been due for this long is taken as the start of a backlog."""
@@ -58,7 +59,7 @@ class Overtaking:
         front = self._fronts.pop((tenant_id, backlog))
         bots = self._runtime.bots
         senders = [name for name in bots.ids() if (bot := bots.get(name)) and bot.sends_webhooks]
-        subscriptions = self._stores(tenant_id).subscriptions
+        subscriptions = self._stores(tenant_id).part(MongoSubscriptions)
         try:
             waiting = subscriptions.due_deliveries(backlog, senders)
             if chosen := _overtakers(waiting, {sub_id for sub_id in waiting if (tenant_id, sub_id) in slow}):

@@ -7,16 +7,18 @@ from enum import Enum
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
+from outbox_core.events.store.log import MongoDrainProgress
 from outbox_core.events.subscriptions import name_of_set, receivers
 from outbox_core.subscriptions.matching import POISON, UNDECODABLE
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import Event
     from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import TenantStore
 
 _JOURNAL_PAGE = 1_000
 _CACHED_SETS = 8
@@ -37,15 +39,15 @@ def drain_matches(event: Event, subscriptions: Sequence[Subscription], sub_id: s
     return any(one.sub_id == sub_id for one in receivers(event, subscriptions))
 
 
-def past_subscriptions(store: TenantStore, name: str) -> Sequence[Subscription] | None:
+def past_subscriptions(store: Tenant, name: str) -> Sequence[Subscription] | None:
     """Return the set of subscriptions that a journal entry names, or None if it is missing or damaged."""
-    subscriptions = store.subscriptions.remembered(name)
+    subscriptions = store.part(MongoSubscriptions).remembered(name)
     if subscriptions is None or name_of_set(subscriptions) != name:
         return None
     return subscriptions
 
 
-def past_receivers(store: TenantStore, events: Sequence[Event]) -> dict[int, set[str]]:
+def past_receivers(store: Tenant, events: Sequence[Event]) -> dict[int, set[str]]:
     """Return the subscriptions that the drain has matched, by sequence number, for events in the order of the log."""
     subscriptions_of = lru_cache(maxsize=_CACHED_SETS)(partial(past_subscriptions, store))
     sub_ids: dict[int, set[str]] = {event.seq: set() for event in events}
@@ -55,7 +57,7 @@ def past_receivers(store: TenantStore, events: Sequence[Event]) -> dict[int, set
     return sub_ids
 
 
-def _drains(store: TenantStore, events: Sequence[Event]) -> Iterator[tuple[Event, JournalEntry, str]]:
+def _drains(store: Tenant, events: Sequence[Event]) -> Iterator[tuple[Event, JournalEntry, str]]:
     """Yield each event with every journal entry that covers it, and the reason why that drain skipped it."""
     seqs = [event.seq for event in events]
     for entry in _entries(store, seqs):
@@ -64,10 +66,10 @@ def _drains(store: TenantStore, events: Sequence[Event]) -> Iterator[tuple[Event
             yield event, entry, skips.get(event.seq, "")
 
 
-def _entries(store: TenantStore, seqs: Sequence[int]) -> Iterator[JournalEntry]:
+def _entries(store: Tenant, seqs: Sequence[int]) -> Iterator[JournalEntry]:
     """Yield the entries that may cover these ascending numbers."""
     while seqs:
-        entries = store.progress.journal(seqs[0] - 1, seqs[-1], _JOURNAL_PAGE)
+        entries = store.part(MongoDrainProgress).journal(seqs[0] - 1, seqs[-1], _JOURNAL_PAGE)
         yield from entries
         if len(entries) < _JOURNAL_PAGE:
             return
@@ -77,20 +79,20 @@ def _entries(store: TenantStore, seqs: Sequence[int]) -> Iterator[JournalEntry]:
 class PastMatches:
     """Reads one tenant's journal for one subscription. The journal is kept as long as its events."""
 
-    def __init__(self, store: TenantStore, sub_id: str) -> None:
+    def __init__(self, store: Tenant, sub_id: str) -> None:
         self._store = store
         self._sub_id = sub_id
         self._subscriptions = lru_cache(maxsize=_CACHED_SETS)(self._read_set)
 
     def of(self, events: Sequence[Event]) -> dict[int, PastMatch]:
         """Return the results by sequence number, for events in the order of the log. May raise TransientError."""
-        cursor = self._store.progress.look()
+        cursor = self._store.part(MongoDrainProgress).look()
         drained_seq = cursor.seq if cursor else 0
         results: dict[int, set[PastMatch]] = {event.seq: set() for event in events}
         for event, entry, skip in _drains(self._store, events):
             results[event.seq].add(self._in_batch(event, entry, skip))
         if undrained := [event for event in events if event.seq > drained_seq]:
-            enabled = self._store.subscriptions.enabled()
+            enabled = self._store.part(MongoSubscriptions).enabled()
             for event in undrained:
                 will_match = drain_matches(event, enabled, self._sub_id)
                 results[event.seq].add(PastMatch.WAITING if will_match else PastMatch.UNMATCHED)

@@ -9,21 +9,25 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, TypeVar
 
+from outbox_core.boards.store.observed import ObservedCards
 from outbox_core.common.ids import TASKS, is_id
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.workers import default_queue
 from outbox_core.engine.pauses.scopes import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds
+from outbox_core.engine.store.store import Store
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, OutboxError
+from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
 
     from outbox_core.engine.pauses.scopes import Scope
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.observers.store.protocols import LifecycleDatabase
 
 
 _log = logging.getLogger("outbox.pause")
@@ -41,7 +45,7 @@ _NO_RETRY = timedelta(0)
 
 
 def pause_work(
-    store: MongoStore, runtime: Runtime, scope: Scope, request: OperatorRequest, duration: timedelta | None = None
+    store: Store, runtime: Runtime, scope: Scope, request: OperatorRequest, duration: timedelta | None = None
 ) -> bool:
     """Pause a scope and write an audit record. Return False if it is already paused (O09).
 
@@ -54,7 +58,7 @@ def pause_work(
     if scope.kind is PauseKind.CONSUMER:
         write = partial(_pause_consumer, store, scope, request, paused=True)
     else:
-        write = partial(store.pauses.pause, scope, request, duration)
+        write = partial(store.part(MongoPauses).pause, scope, request, duration)
     changed = _with_retries(runtime, runtime.limits.gap_grace, write)
     if changed:
         _log.warning("%s is paused by %s: %s", _label(scope), request.by, request.why)
@@ -68,7 +72,7 @@ def _label(scope: Scope) -> str:
     return f"task or {scope}" if scope.kind is PauseKind.BOT else str(scope)
 
 
-def may_have_workers(store: MongoStore) -> bool:
+def may_have_workers(store: Store) -> bool:
     """Return whether a worker may be claiming on what its last poll has read."""
     try:
         return any(worker.alive for worker in store.workers.all())
@@ -76,8 +80,9 @@ def may_have_workers(store: MongoStore) -> bool:
         return True
 
 
-def _pause_consumer(store: MongoStore, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
-    consumers = store.tenant(scope.tenant_id).consumers
+def _pause_consumer(store: Store | LifecycleDatabase, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
+    database = store.part(ObservedCards) if isinstance(store, Store) else store
+    consumers = database.tenant(scope.tenant_id).consumers
     found = consumers.look(scope.name).consumer
     if found is None:
         raise ConsumerNotFoundError(f"tenant {scope.tenant_id} has no consumer {scope.name!r}")
@@ -95,7 +100,7 @@ class Resumed:
 
 
 def resume_work(
-    store: MongoStore,
+    store: Store,
     runtime: Runtime,
     scope: Scope,
     request: OperatorRequest,
@@ -111,7 +116,7 @@ def resume_work(
     if scope.kind is PauseKind.CONSUMER:
         write = partial(_pause_consumer, store, scope, request, paused=False)
     else:
-        write = partial(store.pauses.resume, scope, request)
+        write = partial(store.part(MongoPauses).resume, scope, request)
     if not _with_retries(runtime, timeout, write):
         return Resumed(changed=False)
     _log.warning("%s is resumed by %s: %s", _label(scope), request.by, request.why)
@@ -131,7 +136,7 @@ def resume_work(
     return Resumed(changed=True, rows=released.rows)
 
 
-def end_timed_pauses(store: MongoStore, runtime: Runtime) -> None:
+def end_timed_pauses(store: Store, runtime: Runtime) -> None:
     """Lift the pauses whose duration has passed, and begin to resume their effects. Sweeps resume the rest."""
     timed = [pause for pause in store.pauses.all() if pause.until is not None]
     if not timed:
@@ -141,7 +146,7 @@ def end_timed_pauses(store: MongoStore, runtime: Runtime) -> None:
         if pause.until is None or pause.until > now:
             continue
         request = OperatorRequest(by="outbox", why="its duration has passed", operation=runtime.entropy.token())
-        if store.pauses.resume(pause.scope, request, if_over=True):
+        if store.part(MongoPauses).resume(pause.scope, request, if_over=True):
             _log.warning("%s is resumed, because the duration of its pause has passed", pause.scope.as_tasks)
             if pause.scope.kind is PauseKind.TENANT:
                 runtime.hints.turn(pause.scope.tenant_id)
@@ -158,7 +163,7 @@ class Released:
 
 
 def release_paused(
-    store: MongoStore,
+    store: Store,
     runtime: Runtime,
     subscriptions: Iterable[tuple[str, str]],
     *,
@@ -191,15 +196,15 @@ def release_paused(
     return Released(total, whole=True)
 
 
-def _release_some(deployment: MongoStore, store: TenantStore, sub_id: str) -> int:
+def _release_some(deployment: Store, store: Tenant, sub_id: str) -> int:
     """Resume a batch of a subscription's effects. Return 0 if none remain or it has been paused again.
 
     A removed subscription may be recreated under the same id, so its effects wait while that id or their bot is paused.
     Otherwise they resume and are dropped. An unreadable subscription is treated as paused.
     """
-    subscription = store.subscriptions.get([sub_id]).get(sub_id)
+    subscription = store.part(MongoSubscriptions).get([sub_id]).get(sub_id)
     if subscription is None:
-        pauses = store.subscriptions.pauses()
+        pauses = store.pauses()
         if holds(pauses, sub_id, bot_id=""):
             return 0
         but = [pause for pause in pauses if pause.kind in (HOLDING_TASKS if sub_id == TASKS else (PauseKind.BOT,))]
@@ -208,17 +213,17 @@ def _release_some(deployment: MongoStore, store: TenantStore, sub_id: str) -> in
         return store.effects.resume(sub_id, EFFECTS_PER_WRITE, but, default)
     if isinstance(subscription, str) or subscription.paused:
         return 0
-    if subscription.shared and subscription.is_held_by(store.subscriptions.pauses()):
+    if subscription.shared and subscription.is_held_by(store.pauses()):
         return 0
     return store.effects.resume(sub_id, EFFECTS_PER_WRITE)
 
 
-def sweep_lifted(store: MongoStore, runtime: Runtime) -> int:
+def sweep_lifted(store: Store, runtime: Runtime) -> int:
     """Resume effects left over from recently lifted pauses and return the count. Costs one read if none was lifted.
 
     A drain or slice may have seen the pause just before it was lifted, or the resuming process may have crashed.
     """
-    watched = store.pauses.lifted(runtime.limits.effect_lease * _WATCHED_LEASES)
+    watched = store.part(MongoPauses).lifted(runtime.limits.effect_lease * _WATCHED_LEASES)
     if not watched:
         return 0
     subscriptions = resumable_subscriptions(store, runtime, [pause.scope for pause in watched])
@@ -226,17 +231,19 @@ def sweep_lifted(store: MongoStore, runtime: Runtime) -> int:
     if released.whole:
         for pause in watched:
             if pause.over:
-                store.pauses.forget(pause)
+                store.part(MongoPauses).forget(pause)
     return released.rows
 
 
 def resumable_subscriptions(
-    store: MongoStore, runtime: Runtime, scopes: Collection[Scope] = (), *, retry_for: timedelta = _NO_RETRY
+    store: Store, runtime: Runtime, scopes: Collection[Scope] = (), *, retry_for: timedelta = _NO_RETRY
 ) -> Iterator[tuple[str, str]]:
     """Yield (tenant id, subscription id) for each unpaused subscription with paused effects; see `PauseStore.free`."""
     after = ""
-    while page := _with_retries(runtime, retry_for, partial(store.pauses.holding, after, _TENANT_PAGE)):
-        yield from _with_retries(runtime, retry_for, partial(store.pauses.free, list(filter(is_id, page)), scopes))
+    while page := _with_retries(runtime, retry_for, partial(store.part(MongoPauses).holding, after, _TENANT_PAGE)):
+        yield from _with_retries(
+            runtime, retry_for, partial(store.part(MongoPauses).free, list(filter(is_id, page)), scopes)
+        )
         after = page[-1]
 
 

@@ -17,13 +17,14 @@ from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.workers import GONE_AFTER, RECORD_INTERVAL, Service, Worker
 from outbox_core.events.subscriptions import CatchUp, Match, Route, Subscription, failing_term
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.versions import given_up, overlap, reporting, versions_of, without
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import timedelta
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.model import Event
     from outbox_core.events.store.model import Declaration
     from outbox_core.feature_runtime import Runtime
@@ -72,7 +73,7 @@ class Deployment:
     """
 
     def __init__(
-        self, store: MongoStore, runtime: Runtime, own: Mapping[str, Subscription], stored: Mapping[str, Declaration]
+        self, store: Store, runtime: Runtime, own: Mapping[str, Subscription], stored: Mapping[str, Declaration]
     ) -> None:
         """Read the reports, including those of the workers that have stopped during the last day."""
         workers = store.workers.all()
@@ -261,7 +262,7 @@ class Deployment:
 
     def _known_versions(self, sub_id: str) -> dict[str, Match]:
         """Return the terms of a subscription's current and recorded earlier versions, by token."""
-        recorded = self._store.tenant(DEFAULT_TENANT).subscriptions.versions(sub_id)
+        recorded = self._store.tenant(DEFAULT_TENANT).part(MongoSubscriptions).versions(sub_id)
         stored = [self.stored[sub_id].subscription] if sub_id in self.stored else []
         return {key: terms for one in (*recorded, *stored) for key, terms in versions_of(one).items()}
 

@@ -10,28 +10,32 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.subscriptions import Subscription
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions, SharedSubscriptions
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 _TIME_RESOLUTION_S = 0.001
 
 
-def shared_subscriptions(store: MongoStore) -> dict[str, Subscription]:
+def shared_subscriptions(store: Store) -> dict[str, Subscription]:
     """Return the readable shared subscriptions by id, including disabled ones."""
-    return {one.sub_id: one for one in store.all_tenants.all() if one.shared}
+    return {one.sub_id: one for one in store.part(SharedSubscriptions).all() if one.shared}
 
 
-def store_to_change(store: MongoStore, tenant_id: str, sub_id: str) -> MongoSubscriptions:
+def store_to_change(store: Store, tenant_id: str, sub_id: str) -> MongoSubscriptions:
     """Return the store of a tenant's own or a shared subscription.
 
     Raises InvalidInputError if a task declares it for ALL_TENANTS, or if it is shared and one tenant is named.
     """
-    subscriptions = store.all_tenants if tenant_id == ALL_TENANTS else store.tenant(tenant_id).subscriptions
+    subscriptions = (
+        store.part(SharedSubscriptions)
+        if tenant_id == ALL_TENANTS
+        else store.tenant(tenant_id).part(MongoSubscriptions)
+    )
     found = subscriptions.get([sub_id]).get(sub_id)
     if not isinstance(found, Subscription):
         return subscriptions
@@ -44,7 +48,7 @@ def store_to_change(store: MongoStore, tenant_id: str, sub_id: str) -> MongoSubs
     return subscriptions
 
 
-def start_time(store: MongoStore, runtime: Runtime) -> datetime:
+def start_time(store: Store, runtime: Runtime) -> datetime:
     """Return a server time that is later than that of every event so far, even one of the current millisecond."""
     runtime.clock.sleep(_TIME_RESOLUTION_S)
     return store.maintenance.now()

@@ -17,7 +17,7 @@ from outbox_core.subscriptions.leaving import Leaving
 if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.job import Job
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.launching import ExecutionContext
 
@@ -30,7 +30,7 @@ class Launched(NamedTuple):
     call: NewTask
 
 
-def launch_in_drain(store: MongoStore, runtime: Runtime, job: Job, context: ExecutionContext) -> Launched | None:
+def launch_in_drain(store: Store, runtime: Runtime, job: Job, context: ExecutionContext) -> Launched | None:
     """Run a launch whose tenant has no pauses. Returns None if that is left to the pool. May raise TransientError."""
     effect = job.effect
     task = None if runtime.bots.get(effect.bot_id) else runtime.tasks.get(effect.bot_id)

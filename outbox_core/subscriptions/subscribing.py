@@ -17,11 +17,14 @@ from outbox_core.engine.model.effect import APP, BOARD, CLOUDEVENTS, FORGE, SCHE
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
 from outbox_core.events.staged_events import relay_tenant
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
 from outbox_core.handlers import registry
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 from outbox_core.subscriptions.pausing import release_paused, resumable_subscriptions
 from outbox_core.subscriptions.shared import start_time, store_to_change
+from outbox_core.subscriptions.store.declarations import MongoDeclarations
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions, SharedSubscriptions
 from outbox_core.subscriptions.versions import declared_by
 from outbox_core.subscriptions.webhooks import (
     await_free_id,
@@ -34,11 +37,9 @@ from outbox_core.subscriptions.webhooks import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Bot
-    from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
     from outbox_core.tasks.registry import Tasks
 
 SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
@@ -127,7 +128,7 @@ def _require_arguments(handler: Bot, arguments: Mapping[str, Any]) -> None:
 
 
 def subscribe(
-    store: MongoStore, runtime: Runtime, subscription: Subscription, tasks: Tasks, check: Callable[[Subscription], None]
+    store: Store, runtime: Runtime, subscription: Subscription, tasks: Tasks, check: Callable[[Subscription], None]
 ) -> Added:
     """Store a subscription for its tenant or for all, as `add_subscription` describes."""
     if is_endpoint(runtime, subscription):
@@ -140,15 +141,15 @@ def subscribe(
     require_storable(subscription)
     _require_shareable(subscription, runtime, tasks)
     sub_id = subscription.sub_id
-    existing = store.all_tenants.get([sub_id]).get(sub_id)
+    existing = store.part(SharedSubscriptions).get([sub_id]).get(sub_id)
     if sub_id in declared_by(tasks) or (isinstance(existing, Subscription) and existing.declared):
         raise InvalidInputError(f"the task {sub_id} has declared a subscription with this id; use another id")
     if existing is None:
-        if owner := store.declarations.tenant_using(sub_id):
+        if owner := store.part(MongoDeclarations).tenant_using(sub_id):
             raise InvalidInputError(f"tenant {owner} already has a subscription {sub_id!r}; use another id")
         check(subscription)
     now = start_time(store, runtime)
-    return _insert(store.all_tenants, replace(subscription, created_at=now, added_at=now))
+    return _insert(store.part(SharedSubscriptions), replace(subscription, created_at=now, added_at=now))
 
 
 def _require_shareable(subscription: Subscription, runtime: Runtime, tasks: Tasks) -> None:
@@ -161,7 +162,7 @@ def _require_shareable(subscription: Subscription, runtime: Runtime, tasks: Task
 
 
 def add_subscription(
-    store: TenantStore, rule: Subscription, check: Callable[[Subscription], None] = lambda _: None
+    store: Tenant, rule: Subscription, check: Callable[[Subscription], None] = lambda _: None
 ) -> Added:
     """Store a subscription and return it with its horizon.
 
@@ -170,10 +171,10 @@ def add_subscription(
     different subscription has the id or `require_storable` fails. `check` may refuse only a new one.
     """
     require_storable(rule)
-    existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
+    existing = store.part(MongoSubscriptions).get([rule.sub_id]).get(rule.sub_id)
     if isinstance(existing, Subscription) and existing.for_all_tenants:
         # The lookup prefers that subscription only if the tenant has none of this id, or has disabled it.
-        if disabled := [one for one in store.subscriptions.all() if one.sub_id == rule.sub_id]:
+        if disabled := [one for one in store.part(MongoSubscriptions).all() if one.sub_id == rule.sub_id]:
             return Added(disabled[0], fresh=False)
         if existing.shared:
             raise InvalidInputError(f"subscription {rule.sub_id!r} exists for all tenants; use another id")
@@ -184,9 +185,9 @@ def add_subscription(
         existing = None
     if existing is None:
         check(rule)
-    cursor = store.progress.load()
-    created = replace(rule, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
-    return _insert(store.subscriptions, created)
+    cursor = store.part(MongoDrainProgress).load()
+    created = replace(rule, horizon=store.part(MongoEventLog).horizon(cursor.seq), created_at=cursor.now)
+    return _insert(store.part(MongoSubscriptions), created)
 
 
 def _insert(subscriptions: MongoSubscriptions, rule: Subscription) -> Added:
@@ -236,7 +237,7 @@ def _strings_in(value: Any) -> Iterator[str]:  # noqa: ANN401 - a value of a JSO
 
 
 def update_subscription(
-    store: MongoStore,
+    store: Store,
     runtime: Runtime,
     tenant: str,
     sub_id: str,
@@ -279,18 +280,18 @@ def update_subscription(
     return subscription
 
 
-def enable_subscription(store: TenantStore, sub_id: str) -> bool:
+def enable_subscription(store: Tenant, sub_id: str) -> bool:
     """Enable a subscription with a new horizon, and return whether it was disabled.
 
     Raises SubscriptionNotFoundError.
     """
-    if sub_id not in store.subscriptions.get([sub_id]):
+    if sub_id not in store.part(MongoSubscriptions).get([sub_id]):
         raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id!r}")
-    horizon = store.log.horizon(store.progress.load().seq)
-    return store.subscriptions.set_enabled(sub_id, enabled=True, horizon=horizon)
+    horizon = store.part(MongoEventLog).horizon(store.part(MongoDrainProgress).load().seq)
+    return store.part(MongoSubscriptions).set_enabled(sub_id, enabled=True, horizon=horizon)
 
 
-def set_enabled(store: MongoStore, runtime: Runtime, tenant: str, sub_id: str, *, enabled: bool) -> bool:
+def set_enabled(store: Store, runtime: Runtime, tenant: str, sub_id: str, *, enabled: bool) -> bool:
     """Enable or disable a subscription of a tenant or of all, and return whether that has changed it."""
     subscriptions = store_to_change(store, tenant, sub_id)
     if not enabled:
@@ -303,7 +304,7 @@ def set_enabled(store: MongoStore, runtime: Runtime, tenant: str, sub_id: str, *
     return enable_subscription(store.tenant(tenant), sub_id)
 
 
-def unsubscribe(store: MongoStore, runtime: Runtime, tenant: str, sub_id: str) -> bool:
+def unsubscribe(store: Store, runtime: Runtime, tenant: str, sub_id: str) -> bool:
     """Remove a subscription of a tenant or of all, and return whether it existed."""
     subscriptions = store_to_change(store, tenant, sub_id)
     found = subscriptions.get([sub_id]).get(sub_id)

@@ -8,19 +8,20 @@ from typing import TYPE_CHECKING, cast
 
 from outbox_core.common.payload import copy_json
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, Scope, holds
+from outbox_core.subscriptions.store.group import MongoGroup
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.engine.model.effect import Origin, StoredCall
     from outbox_core.engine.model.job import Job
+    from outbox_core.engine.store.store import Group, Stores
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import Stores
-    from outbox_core.subscriptions.store.group import MongoGroup
 
 
 def apply_subscriptions(
-    stores: Stores, jobs: Sequence[Job], pauses: Mapping[str, frozenset[Scope]], group: MongoGroup | None
+    stores: Stores, jobs: Sequence[Job], pauses: Mapping[str, frozenset[Scope]], group: Group | None
 ) -> None:
     """Revoke claimed tasks where a bot's launches would be dropped, and update provisional ones."""
     dependent = {job: sub_id for job in jobs if (sub_id := _depends_on(job, pauses[job.effect.tenant_id]))}
@@ -30,9 +31,11 @@ def apply_subscriptions(
     for job, sub_id in dependent.items():
         sub_ids[job.effect.tenant_id].add(sub_id)
     if group is None:
-        found = {tenant_id: stores(tenant_id).subscriptions.get(ids) for tenant_id, ids in sub_ids.items()}
+        found = {tenant_id: stores(tenant_id).part(MongoSubscriptions).get(ids) for tenant_id, ids in sub_ids.items()}
     else:
-        found = {tenant_id: data.subscriptions for tenant_id, data in group.launches({}, sub_ids).items()}
+        found = {
+            tenant_id: data.subscriptions for tenant_id, data in group.part(MongoGroup).launches({}, sub_ids).items()
+        }
     for job, sub_id in dependent.items():
         subscription = found[job.effect.tenant_id].get(sub_id)
         call = _current_call(job, subscription)

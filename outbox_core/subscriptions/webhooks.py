@@ -17,12 +17,13 @@ from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import RetryLater
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.subscriptions.pausing import release_paused, resumable_subscriptions, resume_work
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Bot
     from outbox_core.subscriptions.endpoints import EndpointGoneError
 
@@ -36,24 +37,24 @@ _log = logging.getLogger("outbox.run")
 
 
 def pause_gone_endpoint(
-    store: TenantStore, runtime: Runtime, sent: Subscription, error: EndpointGoneError, run: RunRecord
+    store: Tenant, runtime: Runtime, sent: Subscription, error: EndpointGoneError, run: RunRecord
 ) -> Outcome:
     """Pause a subscription, and return the outcome that keeps its delivery. May raise TransientError.
 
     After a crash in between, the delivery's next claim finds the pause.
     """
-    current = store.subscriptions.get([sent.sub_id]).get(sent.sub_id)
+    current = store.part(MongoSubscriptions).get([sent.sub_id]).get(sent.sub_id)
     if not isinstance(current, Subscription) or not current.enabled or current.vars != sent.vars:
         return Postponed(timedelta(0), "its subscription has changed during the delivery", run.finished_at, run)
     scope = Scope(PauseKind.SUBSCRIPTION, sent.tenant_id, sent.sub_id)
     why = f"{error.origin} {_GONE}"
     request = OperatorRequest(by=_PAUSED_BY, why=why, operation=runtime.entropy.token(), is_automatic=True)
-    if store.subscriptions.pause(scope, request):
+    if store.part(MongoSubscriptions).pause(scope, request):
         _log.warning("%s is paused, and keeps its deliveries: %s", scope, request.why)
     return Paused(run)
 
 
-def end_automatic_pause(store: MongoStore, runtime: Runtime, tenant_id: str, sub_id: str) -> None:
+def end_automatic_pause(store: Store, runtime: Runtime, tenant_id: str, sub_id: str) -> None:
     """End the pause that a 410 put on a subscription that is now disabled or removed. Workers drop its deliveries."""
     automatic = [pause.scope for pause in store.pauses.all() if pause.is_automatic]
     scope = next((one for one in automatic if one.tenant_id == tenant_id and one.name == sub_id), None)
@@ -77,21 +78,21 @@ def changes_endpoint(runtime: Runtime, current: Subscription, updated: Subscript
     return is_endpoint(runtime, current) and current.vars.get("url") != updated.vars.get("url")
 
 
-def record_removal(store: MongoStore, tenant_id: str, sub_id: str) -> None:
+def record_removal(store: Store, tenant_id: str, sub_id: str) -> None:
     """Store the time at which an endpoint is removed, for `await_free_id`."""
     now = store.maintenance.now().isoformat()
     for owner in (tenant_id, _ANY_TENANT):
-        store.results.put(_removal_key(owner, sub_id), now, RUN_TTL)
+        store.part(MongoResults).put(_removal_key(owner, sub_id), now, RUN_TTL)
 
 
-def await_free_id(store: MongoStore, runtime: Runtime, tenant_id: str, sub_id: str) -> datetime | None:
+def await_free_id(store: Store, runtime: Runtime, tenant_id: str, sub_id: str) -> datetime | None:
     """Return when an endpoint with this id and any of the same events was last removed, if one was.
 
     An event's `published_at` errs early. If the removal was a moment ago, this waits, so that the events of the new
     endpoint do not seem to precede it.
     """
     owners = [_ANY_TENANT] if tenant_id == ALL_TENANTS else [tenant_id, ALL_TENANTS]
-    removals = store.results.values([_removal_key(owner, sub_id) for owner in owners])
+    removals = store.part(MongoResults).values([_removal_key(owner, sub_id) for owner in owners])
     if not removals:
         return None
     removed_at = max(datetime.fromisoformat(one.text) for one in removals.values())
@@ -130,7 +131,7 @@ def key_scope(bot: Bot, sub_id: str) -> str:
     return f"{bot.bot_id}#{sub_id}" if bot.sends_webhooks else bot.bot_id
 
 
-def wait_for_earlier_delivery(store: TenantStore, bot: Bot, job: Job) -> Postponed | None:
+def wait_for_earlier_delivery(store: Tenant, bot: Bot, job: Job) -> Postponed | None:
     """Keep a key's order across an upgrade. Release 0.4.0 stores it without the subscription, so it has two forms."""
     effect = job.effect
     scope, _, key = effect.ordering_key.partition("|")

@@ -62,9 +62,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.store.store import Stores, Tenant
     from outbox_core.engine.workflows.steps import FailedSteps
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Stores, TenantStore
     from outbox_core.tasks.registry import TaskHandler
 
 UNKNOWN = "outbox.unknown"
@@ -241,7 +241,7 @@ class ClaimedTask:
         self.entropy = runtime.entropy
 
     @unlocked_property
-    def store(self) -> TenantStore:
+    def store(self) -> Tenant:
         """The store of the task's tenant."""
         return self._stores(self.effect.tenant_id)
 

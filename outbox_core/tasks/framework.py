@@ -13,7 +13,7 @@ from outbox_core.common.django_threads import mongo_sessions, own_blocks
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 
@@ -25,7 +25,7 @@ detached: ContextVar[bool] = ContextVar("outbox_detached", default=False)
 class AfterCommit:
     """A transaction whose database has no table of calls. `defer` takes rows, and stores them after the commit."""
 
-    defer: Callable[[MongoStore, Runtime, Sequence[str]], None]
+    defer: Callable[[Store, Runtime, Sequence[str]], None]
 
 
 class Framework:

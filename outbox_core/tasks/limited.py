@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
     from outbox_core.engine.limits.store.holds import HoldTime
     from outbox_core.engine.model.job import Job
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.task import DurableTask
 
 _BOOKING_PATIENCE_S = 60.0
@@ -112,6 +112,6 @@ def book_cost(task: DurableTask, quota: Quota, jobs: Sequence[Job], cost: float)
         _log.warning("task %s: its cost under the limit %s may not have been booked: %s", task.name, quota.name, error)
 
 
-def _store_of(task: DurableTask) -> MongoStore:
-    store: MongoStore = task.app.outbox.store
+def _store_of(task: DurableTask) -> Store:
+    store: Store = task.app.outbox.store
     return store

@@ -12,9 +12,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from contextlib import AbstractContextManager
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.tasks.sql.receipts import Receipts
     from outbox_core.tasks.sql.rows import SqlCalls
     from outbox_core.tasks.sql.waiting_rows import WaitingRows
@@ -29,7 +28,7 @@ class OutboxBase(ABC):
 
     @property
     @abstractmethod
-    def store(self) -> MongoStore:
+    def store(self) -> Store:
         """The store of tasks, events and cards. Raises ConfigurationError if there is none."""
 
     @property
@@ -95,6 +94,6 @@ class OutboxBase(ABC):
     def _has_sql_calls(self) -> bool:
         """Whether PostgreSQL is configured, so that calls may be waiting there."""
 
-    def tenant(self, tenant: Id) -> TenantStore:
+    def tenant(self, tenant: Id) -> Tenant:
         """Return one tenant's store. Raises InvalidInputError for an invalid id."""
         return self.store.tenant(as_id(tenant))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from outbox_core.engine.model.effect import Effect, StoredCall
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 NEED_THEIR_APP = frozenset(
@@ -30,7 +30,7 @@ NEED_THEIR_APP = frozenset(
 """`outbox.chord_end` is not listed, because it finds its service itself, once it has decoded the chord's body."""
 
 
-def queue_of_owner(store: MongoStore, runtime: Runtime, effect: Effect) -> str:
+def queue_of_owner(store: Store, runtime: Runtime, effect: Effect) -> str:
     """Return the default queue of the other service that must run an effect, or "". May raise TransientError."""
     if effect.queue.name or effect.default_queue == runtime.default_queue:
         return ""
@@ -51,7 +51,7 @@ def queue_of_owner(store: MongoStore, runtime: Runtime, effect: Effect) -> str:
     return ""
 
 
-def _related_names(store: MongoStore, effect: Effect, stored: StoredCall) -> Iterator[str]:
+def _related_names(store: Store, effect: Effect, stored: StoredCall) -> Iterator[str]:
     """Yield the stored names of the tasks that an own task acts for. The most telling ones come first."""
     call = read_message(stored.message)
     place = stored_place(stored.place) or Place()

@@ -16,9 +16,8 @@ from outbox_core.tasks.display import PARAMETERS
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.common.system import Clock
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.workers import MongoWorkers
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.registry import Tasks
 
 _REPORTS_KEPT_S = 5.0
@@ -27,10 +26,10 @@ _REPORTS_KEPT_S = 5.0
 class KnownParameters:
     """Finds the names in this process's `tasks`, or else in workers' reports. Each method may raise TransientError."""
 
-    def __init__(self, workers: MongoWorkers, clock: Clock) -> None:
+    def __init__(self, store: Store) -> None:
         self.tasks: Tasks = {}
-        self._workers = workers
-        self._clock = clock
+        self._workers = store.workers
+        self._clock = store.clock
         self._reported: Mapping[str, Sequence[str]] = {}
         self._read_at = -math.inf
 

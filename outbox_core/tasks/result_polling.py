@@ -14,6 +14,7 @@ from outbox_core.common.background import OutboxThread
 from outbox_core.common.process import PerProcess
 from outbox_core.common.times import real_monotonic
 from outbox_core.tasks.origins import current_origin, origin
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.engine.workflows.steps import Answer
-    from outbox_core.tasks.store.results import MongoResults
 
 
 _ROUND_S = 0.05
@@ -177,6 +177,6 @@ def poller_of(outbox: Any) -> ResultPoller:
     pollers: PerProcess[ResultPoller] | None = vars(outbox).get("result_pollers")
     if pollers is None:
         pollers = vars(outbox).setdefault(
-            "result_pollers", PerProcess(lambda: ResultPoller(lambda: outbox.store.results))
+            "result_pollers", PerProcess(lambda: ResultPoller(lambda: outbox.store.part(MongoResults)))
         )
     return pollers.get()

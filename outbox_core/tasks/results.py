@@ -43,6 +43,7 @@ from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.sending.watches import watch_of
 from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts, receipt_keys
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
@@ -53,7 +54,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.tasks.current import CurrentAttempt
-    from outbox_core.tasks.store.results import MongoResults
 
     Meta = dict[str, Any]
 
@@ -121,7 +121,7 @@ class OutboxBackend(KeyValueHooks):
 
     @property
     def _store(self) -> MongoResults:
-        results: MongoResults = self._outbox.store.results
+        results: MongoResults = self._outbox.store.part(MongoResults)
         return results
 
     # Values

@@ -21,6 +21,7 @@ from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import forget_read_states
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ class TenantGuard(Backend):
             return super().meta_from_decoded(meta)
 
         outbox = self.app.outbox
-        calls = outbox.store.results.tasks([task_id], None) if outbox._has_store else []  # noqa: SLF001 - not for applications
+        calls = outbox.store.part(MongoResults).tasks([task_id], None) if outbox._has_store else []  # noqa: SLF001 - not for applications
         # The bound result's call may still wait in PostgreSQL, or for its canvas.
         owners = {writer, bound, *(call.tenant_id for call in calls)} - {None}
         if len(owners) > 1 or (reader != DEFAULT_TENANT and owners - {reader, DEFAULT_TENANT}):

@@ -10,6 +10,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.model import Progress
 from outbox_core.tasks.output.planned import read_planned
+from outbox_core.tasks.output.store.pages import MongoOutput
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.uncommitted import MadeCall, recent_calls
 from outbox_core.tasks.sql.rows import text_of_call
@@ -17,7 +18,7 @@ from outbox_core.tasks.sql.rows import text_of_call
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 
 class Waits(StrEnum):
@@ -39,7 +40,7 @@ class Unstored(NamedTuple):
 
 
 def find_unstored(  # noqa: PLR0911 - one for each place
-    store: MongoStore, rows_wait: Callable[[Sequence[str]], bool | None], task_id: str, tenant_id: str | None
+    store: Store, rows_wait: Callable[[Sequence[str]], bool | None], task_id: str, tenant_id: str | None
 ) -> Unstored | None:
     """Look for a call in one tenant or in any, in the order in which it passes through the places.
 
@@ -71,8 +72,8 @@ def find_unstored(  # noqa: PLR0911 - one for each place
     return None
 
 
-def _planned(store: MongoStore, task_id: str, tenant_id: str | None) -> Unstored | None:
-    with store.output.reading() as reads:
+def _planned(store: Store, task_id: str, tenant_id: str | None) -> Unstored | None:
+    with store.part(MongoOutput).reading() as reads:
         by_tenant = read_planned(reads, {task_id}).get(task_id, {})
         owners = [one for one, state in by_tenant.items() if tenant_id in {None, one} and state != Progress.SUCCEEDED]
         if not owners:

@@ -187,7 +187,7 @@ def latest_ticks(overdue: Iterable[tuple[str, timedelta]]) -> dict[str, timedelt
     return found
 
 
-class MetricsStore(Protocol):
+class MeterWrites(Protocol):
     """Metrics never affect behaviour. Every call may raise TransientError."""
 
     def add(self, counts: Mapping[tuple[str, str], float]) -> None:
@@ -199,11 +199,18 @@ class MetricsStore(Protocol):
     def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
         """Add to the activity of the current minute. Do not retry after an error."""
 
-    def activity(self) -> Sequence[Activity]:
-        """Return the minutes of the last ACTIVITY_TTL, oldest first."""
-
     def add_runs(self, runs: Mapping[Series, Runs]) -> None:
         """Add tasks' runs to the current minute and to the totals. Do not retry after an error."""
+
+    def raised(self, conditions: Iterable[Raised]) -> None:
+        """Record that these conditions are active now. Repeating the call only refreshes their time."""
+
+
+class MetricsStore(MeterWrites, Protocol):
+    """Also reads the metrics."""
+
+    def activity(self) -> Sequence[Activity]:
+        """Return the minutes of the last ACTIVITY_TTL, oldest first."""
 
     def recent_runs(self, now: datetime, minutes: int) -> Mapping[Series, RecentRuns]:
         """Return the runs of the last `minutes`, including the one of `now`."""
@@ -213,9 +220,6 @@ class MetricsStore(Protocol):
 
     def task_counts(self, tenant_id: str | None, budget: int, *, all_work: bool = False) -> TaskCounts:
         """Count the unfinished and failed tasks of one or all tenants. Beyond `budget` tasks, it may stop early."""
-
-    def raised(self, conditions: Iterable[Raised]) -> None:
-        """Record that these conditions are active now. Repeating the call only refreshes their time."""
 
     def alarm_subjects(self, alarm: str) -> set[str]:
         """Return the subjects for which an alarm is active."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Settlement
     from outbox_core.engine.telemetry.meters import Target
     from outbox_core.engine.telemetry.task_runs import Timing
-    from outbox_core.telemetry.metrics import MetricsStore
+    from outbox_core.telemetry.metrics import MeterWrites
 
 
 FLUSH_S = 10.0
@@ -49,7 +49,7 @@ class StoredMeters(Meters):
     flush.
     """
 
-    def __init__(self, store: Callable[[], MetricsStore], clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
+    def __init__(self, store: Callable[[], MeterWrites], clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
         """Flush every `every_s` seconds, or only on request if it is None.
 
         `store` is called only when there is something to write, so a process that counts nothing does not load it.

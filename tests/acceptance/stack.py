@@ -23,6 +23,7 @@ from outbox_core.engine.model.outcomes import DELIVERED
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.outbox import Outbox
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.acceptance.nursery import nursery
 from tests.acceptance.shifted_clock import set_shift
 from tests.waiting import patiently, wait_until
@@ -131,7 +132,7 @@ class Stack:
 
     def states(self, tenant: str) -> dict[str, int]:
         """Count the tenant's rows by state, done ones by outcome."""
-        counts = patiently(self.outbox.tenant(tenant).effects.counts)
+        counts = patiently(self.outbox.tenant(tenant).part(MongoAdministeredEffects).counts)
         return {state: count for state, count in counts.items() if count}
 
     def all_done(self, tenant: str, count: int) -> bool:

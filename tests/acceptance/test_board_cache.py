@@ -17,11 +17,14 @@ import httpx
 import pytest
 from pymongo import MongoClient
 
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.dev import Supervisor
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.outbox import Outbox
 from tests.acceptance import browser
 from tests.acceptance.stack import READY_WITHIN
 from tests.harness.on_mongo import MongoHarness
+from tests.harness.surroundings import as_observed
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -79,7 +82,7 @@ class Cache:
     def live(self) -> set[str]:
         """Return the live cards of the database."""
         store, found, after = self.outbox.tenant("acme"), set[str](), ""
-        while page := store.cards.live(after=after):
+        while page := store.part(MongoCards).live(after=after):
             found |= {card.card_id for card in page}
             after = page[-1].card_id
         return found
@@ -146,11 +149,11 @@ def test_a_cache_killed_with_9_that_missed_many_changes_comes_back_and_equals_th
     consumers = cache.outbox.consumers("acme")
     wait_until(lambda: consumers.state().lags == {"board-cache": 0}, SEEN_WITHIN_S, "the last acknowledgement")
     # Every tenth deletion was undone: it is recorded, and not given; nothing was reconciled but the beginning.
-    codes = [row.code.rpartition(":")[2] for row in cache.outbox.tenant("acme").audit.rows(limit=5_000)]
+    codes = [row.code.rpartition(":")[2] for row in cache.outbox.tenant("acme").part(MongoAuditLog).rows(limit=5_000)]
     assert codes.count("consumer-reconciled") == 1
     superseded = [
         row.detail["count"]
-        for row in cache.outbox.tenant("acme").audit.rows(limit=5_000)
+        for row in cache.outbox.tenant("acme").part(MongoAuditLog).rows(limit=5_000)
         if row.code.endswith("event-superseded")
     ]
     assert sum(map(int, superseded)) == len(names[::10])
@@ -174,7 +177,7 @@ def test_a_cache_whose_consumer_was_retired_while_it_was_away_reconciles_when_it
     with MongoClient[dict[str, Any]](mongo_server.url) as client:
         MongoHarness(client[cache.outbox.settings.mongo_db]).advance(timedelta(days=31))
     cache.outbox.prune()
-    assert cache.outbox.tenant("acme").stream.floor() == 4
+    assert as_observed(cache.outbox.tenant("acme")).stream.floor() == 4
     # A retired one is left retired by its own start; a person brings it back.
     process = cache.start()
     assert consumers.get("board-cache").retired_at is not None

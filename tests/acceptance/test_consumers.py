@@ -19,6 +19,7 @@ from outbox_core.errors import TransientError
 from outbox_core.observers.events import LifecycleEvent
 from tests.acceptance.stack import READY_WITHIN, ROOT, STOP_GRACE, Stack, await_ticks, children, running_stack
 from tests.harness.on_mongo import MongoHarness
+from tests.harness.surroundings import as_observed
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -290,7 +291,7 @@ def test_a_process_is_one_writer_whatever_it_opens_and_a_fork_of_it_is_another(d
     cards = [f"c{number}" for number in range(1, 6)]
     deploy.put(*cards)
     subprocess.run([sys.executable, "-c", FORKS], check=True, cwd=ROOT)
-    page = deploy.stack.outbox.tenant("acme").stream.read_after(0, 10)
+    page = as_observed(deploy.stack.outbox.tenant("acme")).stream.read_after(0, 10)
     writers = {one.task_id: one.writer_process_id for one in page.entries if isinstance(one, LifecycleEvent)}
     assert sorted(writers) == cards
     parent, child = writers["c1"], writers.pop("c2")
@@ -342,7 +343,7 @@ def test_a_starting_worker_prunes_old_events_once_without_beat(deploy: Deploymen
     deploy.advance(timedelta(days=31))
     deploy.delete("c4")
     deploy.stack.worker(processes=1)
-    stream = deploy.stack.outbox.tenant("acme").stream
+    stream = as_observed(deploy.stack.outbox.tenant("acme")).stream
     wait_until(lambda: stream.floor() == 3, SEEN_S, "it is pruned")
     assert stream.head() == 4
     # Another pool that starts asks again: it was done.

@@ -19,10 +19,15 @@ from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.acceptance.stack import running_stack
 from tests.cluster.failpoints import failing, write_concern_error
 from tests.cluster.proxy import Side
@@ -60,7 +65,7 @@ def on_three(replica_set: ReplicaSet, database_name: str) -> Iterator[MongoHarne
     """The harness over the three members; whoever waits in it waits really, since elections take real time."""
     harness = MongoHarness(connect(replica_set.url, database_name, LIMITS), LIMITS)
     harness.local_clock.sleeps_really = True
-    harness.store.maintenance.ensure_schema()
+    harness.store.part(MongoSchema).ensure_schema()
     yield harness
     harness.database.client.close()
 
@@ -135,13 +140,13 @@ def test_no_cursor_passes_an_event_that_a_failover_rolls_back_and_the_gap_is_fil
     add_subscription(store, subscription("s"))
     append(store, runtime, "before")
     drain_whole(store, runtime)
-    (dead_number,) = store.log.allocate(1).seqs
+    (dead_number,) = store.part(MongoEventLog).allocate(1).seqs
     has_number, cut = threading.Event(), threading.Event()
 
     def insert_once_cut(events: Sequence[Event]) -> None:
         has_number.set()
         cut.wait(20)
-        store.log.insert(events)
+        store.part(MongoEventLog).insert(events)
 
     living = with_calls(store, "log", insert=insert_once_cut)
     with ThreadPoolExecutor(1) as pool:
@@ -155,7 +160,7 @@ def test_no_cursor_passes_an_event_that_a_failover_rolls_back_and_the_gap_is_fil
             dead = {**template, "_id": f"{ACME}|dead", "event_id": "dead", "seq": dead_number}
             doomed.insert_one(dead)
             assert [one["seq"] for one in held_by(primary, on_three, "board_events")] == [1, 3, 2]
-            assert store.log.read_after(1, 10) == []
+            assert store.part(MongoEventLog).read_after(1, 10) == []
             with pytest.raises(TransientError):
                 drain_tenant(store, runtime)
             assert {row["event_id"] for row in held_by(primary, on_three, "trigger_effects")} == {"before"}
@@ -182,7 +187,7 @@ def test_no_cursor_passes_an_event_that_a_failover_rolls_back_and_the_gap_is_fil
 @pytest.mark.promise("O04")
 def test_no_count_is_shown_that_a_failover_could_roll_back(replica_set: ReplicaSet, on_three: MongoHarness) -> None:
     """Prometheus takes a counter that went back for one that began anew, and counts all of it again."""
-    figures = on_three.store.metrics
+    figures = on_three.store.part(MongoMetricsStore)
     settled = ("settled", "done")
     figures.add({settled: 100})
     with replica_set.unreplicated() as primary:
@@ -229,7 +234,7 @@ class Answers:
 def answers(replica_set: ReplicaSet, database_name: str) -> Iterator[Answers]:
     """A store whose answers may be lost."""
     lossy = Answers(replica_set, database_name)
-    lossy.harness.store.maintenance.ensure_schema()
+    lossy.harness.store.part(MongoSchema).ensure_schema()
     yield lossy
     lossy.harness.database.client.close()
 
@@ -248,7 +253,7 @@ def test_effects_that_only_the_killed_primary_had_appear_again_since_the_cursor_
     add_subscription(store, subscription("s"))
     append(store, runtime, "a", "b", "c")
     # A drain keeps its rules before it makes rows, which would wait for a majority first.
-    store.subscriptions.remember(store.subscriptions.enabled())
+    store.part(MongoSubscriptions).remember(store.part(MongoSubscriptions).enabled())
     were_there: list[int] = []
     with replica_set.unreplicated() as primary:
 
@@ -438,7 +443,9 @@ def executions(stack: Stack) -> tuple[Execution, ...]:
 
 def waits(stack: Stack, tenant: str, moments: Mapping[str, datetime]) -> dict[str, float]:
     """Return the seconds from each moment to the next effect that was done."""
-    done = sorted(row["done_at"] for row in stack.outbox.tenant(tenant).effects.list(limit=100_000))
+    done = sorted(
+        row["done_at"] for row in stack.outbox.tenant(tenant).part(MongoAdministeredEffects).list(limit=100_000)
+    )
     return {what: min((at - then).total_seconds() for at in done if at >= then) for what, then in moments.items()}
 
 

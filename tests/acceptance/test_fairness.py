@@ -18,6 +18,7 @@ import redis
 
 from outbox_core.common.limits import Limits
 from outbox_core.engine.mongo.client import connect
+from outbox_core.events.store.log import MongoEventLog
 from tests.acceptance.stack import children
 from tests.harness.examples import event, new_effect
 from tests.harness.on_mongo import MongoHarness
@@ -54,7 +55,7 @@ def owe(database: Database[dict[str, Any]], stack: Stack, tenant: str, count: in
     first = database["board_events"].count_documents({"tenant_id": tenant})
     for start in range(first + 1, first + count + 1, 2_000):
         numbers = range(start, min(start + 2_000, first + count + 1))
-        store.log.insert([event(n, f"{name}-{n}", tenant=tenant, now=now) for n in numbers])
+        store.part(MongoEventLog).insert([event(n, f"{name}-{n}", tenant=tenant, now=now) for n in numbers])
         store.effects.materialize(
             [new_effect(n, "rule", tenant=tenant, bot_id="work-it", event_id=f"{name}-{n}") for n in numbers], now
         )

@@ -9,6 +9,7 @@ import pytest
 from celery import chord
 
 from outbox_core import Match
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.acceptance import features, writers
 from tests.stores.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment
@@ -179,7 +180,7 @@ def test_an_event_and_its_audit(shop):
     outbox = shop.app.outbox
     outbox.subscribe("events", "rule", "note-it")
     outbox.append("events", type="order")
-    wait_until(lambda: outbox.tenant("events").effects.counts().get("done:delivered") == 1)
+    wait_until(lambda: outbox.tenant("events").part(MongoAdministeredEffects).counts().get("done:delivered") == 1)
     assert outbox.audit("events").proven
 
 

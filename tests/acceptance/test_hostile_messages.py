@@ -10,6 +10,7 @@ import pytest
 import redis
 from hypothesis import HealthCheck, Phase, given, seed, settings
 
+from outbox_core.events.store.log import MongoEventLog
 from tests.acceptance.stack import children
 from tests.fuzz.forged import EMBED, Forged, forgeries, honest
 from tests.fuzz.hostile import as_json
@@ -77,7 +78,7 @@ def test_hundreds_of_forged_messages_end_no_worker_run_nothing_again_and_stop_no
     said = worker.log.read_text("utf-8", "replace")
     assert said.count("a message was refused: ") > COUNT // 10
     assert max(len(line) for line in said.splitlines()) < 3_000
-    assert stack.outbox.tenant("nobody").log.head().last_seq == 0
+    assert stack.outbox.tenant("nobody").part(MongoEventLog).head().last_seq == 0
 
 
 @pytest.mark.promise("C02")

@@ -13,6 +13,7 @@ import redis
 from celery import Celery
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.acceptance.stack import BOTS, children
 from tests.waiting import wait_until
 
@@ -76,7 +77,7 @@ def test_a_worker_asked_to_stop_finishes_its_effect_and_gives_back_the_rest_with
     wait_until(lambda: worker.poll() is not None, 15, "the worker ended")
     ran = sum(stack.runs.values())
     assert ran == 1
-    rows = stack.outbox.tenant("acme").effects.list()
+    rows = stack.outbox.tenant("acme").part(MongoAdministeredEffects).list()
     assert sorted((row["state"], row["attempts"]) for row in rows) == [("done", 0), *[("pending", 0)] * 4]
     other = stack.worker(processes=1)
     stack.beat()

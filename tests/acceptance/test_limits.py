@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from outbox_core.engine.mongo.client import connect
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.acceptance.stack import children
 from tests.waiting import wait_until
 
@@ -57,7 +58,7 @@ def test_a_bot_that_never_returns_is_interrupted_in_its_process_and_is_dead_lett
     stack.append("apex", 3)
     wait_until(lambda: stack.states("acme") == {"failed": 1}, 20, "the row is parked")
     wait_until(lambda: stack.all_done("apex", 3), 10, "others run in the same process")
-    row = stack.outbox.tenant("acme").effects.get(f"acme|{event}|rule")
+    row = stack.outbox.tenant("acme").part(MongoAdministeredEffects).get(f"acme|{event}|rule")
     assert (row["attempts"], row["last_error"]) == (2, "timed out after 1s")
     assert row["run"]["error"] == "timed out after 1s"
     assert {pid for _, _, pid in stack.starts} == set(pool)
@@ -84,7 +85,7 @@ def test_the_hard_limit_kills_an_uninterruptible_bot_and_its_retry_uses_one_atte
     wait_until(lambda: stack.all_done("apex", 3), 15, "another process has taken its place in the pool")
     wait_until(lambda: stack.all_done("acme", 1), 8, "the row is done, without waiting for its lease")
     assert [attempt for name, attempt, _ in stack.starts if name == effect] == [1, 2]
-    row = stack.outbox.tenant("acme").effects.get(effect)
+    row = stack.outbox.tenant("acme").part(MongoAdministeredEffects).get(effect)
     assert (row["attempts"], row["claims"]) == (1, 2)
     assert worker.poll() is None
 

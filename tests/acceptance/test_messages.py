@@ -11,6 +11,7 @@ import redis
 from celery import Celery
 from kombu.entity import Queue
 
+from outbox_core.events.store.log import MongoEventLog
 from tests.acceptance.stack import children
 from tests.waiting import wait_until
 
@@ -128,7 +129,7 @@ def test_forged_and_doubled_messages_run_nothing_twice_and_end_no_worker(stack: 
     said = worker.log.read_text("utf-8", "replace")
     assert "a message was refused: " in said
     assert max(len(line) for line in said.splitlines() if "was refused" in line) < 400
-    assert stack.outbox.tenant("nobody").log.head().last_seq == 0
+    assert stack.outbox.tenant("nobody").part(MongoEventLog).head().last_seq == 0
 
 
 @pytest.mark.promise("C02")

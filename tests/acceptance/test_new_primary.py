@@ -15,6 +15,7 @@ from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import TransientError
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.tasks.signals.delivering import send_signal, undelivered_signals
 from tests.events.staging import append, log_of, publish, relay_all, stage
 from tests.harness.on_mongo import MongoHarness
@@ -30,7 +31,7 @@ CALL = NewTask(tenant_id="acme", task_id="first", bot_id="task:shop.work", messa
 def harness(replica_set, database_name):
     database = connect(replica_set.url, database_name, Limits())
     with database.client:
-        MongoHarness(database).store.maintenance.ensure_schema()
+        MongoHarness(database).store.part(MongoSchema).ensure_schema()
         yield MongoHarness(database.with_options(write_concern=WriteConcern(w=1)))
 
 

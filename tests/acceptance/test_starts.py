@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.dev import EmbeddedMongo
+from outbox_core.schema.steps import MongoSchema
 from tests.acceptance.stack import running_stack
 from tests.waiting import wait_until
 
@@ -102,6 +103,6 @@ def test_a_worker_brings_the_schema_up_to_date_before_it_takes_work(stack: Stack
     with store.transactions.begin() as transaction:
         database = transaction.database
     database.client.drop_database(database.name)
-    assert stack.outbox.store.maintenance.pending_schema()
+    assert stack.outbox.store.part(MongoSchema).pending_schema()
     stack.worker(processes=1)
-    assert not stack.outbox.store.maintenance.pending_schema()
+    assert not stack.outbox.store.part(MongoSchema).pending_schema()

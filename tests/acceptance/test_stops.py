@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from outbox_core.events.append import new_event
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.acceptance.stack import STOP_GRACE, children
 from tests.waiting import wait_until
 
@@ -26,7 +27,10 @@ EACH = 300
 def claimed(stack: Stack) -> list[dict[str, object]]:
     found = []
     for tenant in TENANTS:
-        found += [dict(row) for row in stack.outbox.tenant(tenant).effects.list(state="claimed", limit=2_000)]
+        found += [
+            dict(row)
+            for row in stack.outbox.tenant(tenant).part(MongoAdministeredEffects).list(state="claimed", limit=2_000)
+        ]
     return found
 
 
@@ -76,7 +80,11 @@ def test_workers_asked_to_stop_in_turn_under_load_spend_no_attempt_and_leave_no_
         left = [row for row in claimed(stack) if int(str(row["claimed_by"]).split(":")[1]) == worker.pid]
         assert left == []
     assert claimed(stack) == []
-    rows = [row for tenant in TENANTS for row in stack.outbox.tenant(tenant).effects.list(limit=2_000)]
+    rows = [
+        row
+        for tenant in TENANTS
+        for row in stack.outbox.tenant(tenant).part(MongoAdministeredEffects).list(limit=2_000)
+    ]
     assert {row["attempts"] for row in rows} == {0}
     assert len(stack.starts) == sum(stack.runs.values())
     done = sum(row["state"] == "done" for row in rows)

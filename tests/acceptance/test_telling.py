@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.acceptance.collector import collecting
 from tests.acceptance.stack import children
 from tests.waiting import patiently, wait_until
@@ -93,7 +94,10 @@ def test_every_json_line_is_one_object_and_a_bots_own_lines_carry_its_effect_and
     beat.stop()
     told = objects_of(worker)
     assert all({"timestamp", "level", "logger", "event"} <= set(line) for line in [*told, *objects_of(beat)])
-    claims = {row["_id"]: row["claim_id"] for row in stack.outbox.tenant("acme").effects.list(limit=100)}
+    claims = {
+        row["_id"]: row["claim_id"]
+        for row in stack.outbox.tenant("acme").part(MongoAdministeredEffects).list(limit=100)
+    }
     for said in ("logged for {}", "printed for {}"):
         found = {line["event"]: line for line in told}
         for event_id in ids:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 import redis
 
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from tests.acceptance.stack import running_stack
 from tests.waiting import wait_until
 
@@ -81,7 +82,7 @@ def test_two_beats_of_which_one_is_killed_and_restarted_double_nothing_and_leave
     wait_until(lambda: frail_stack.all_done("acme", 30), 10, "the rows after its restart")
     assert set(frail_stack.runs.values()) == {1}
     store = frail_stack.outbox.tenant("acme")
-    assert store.progress.load().seq == store.log.head().last_seq == 30
+    assert store.part(MongoDrainProgress).load().seq == store.part(MongoEventLog).head().last_seq == 30
 
 
 @pytest.mark.soak

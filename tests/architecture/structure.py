@@ -28,7 +28,7 @@ FLOORS = ("model", "store", "work", "dispatch")
 FLOOR_OF_FOLDER = {
     **dict.fromkeys(("mongo", "store"), "store"),
     **dict.fromkeys(("run", "settle", "claiming"), "work"),
-    **dict.fromkeys(("model", "limits", "keys", "pauses", "workflows"), "model"),
+    **dict.fromkeys(("model", "limits", "keys", "pauses", "telemetry", "workflows"), "model"),
     "dispatch": "dispatch",
     "engine": "work",
 }

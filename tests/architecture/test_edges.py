@@ -10,11 +10,10 @@ import pytest
 
 from outbox_core.engine.store.announcing import Announcing
 from outbox_core.engine.store.finding import WorkFinder
-from outbox_core.engine.store.handles import EngineStore
 from outbox_core.engine.store.leases import MongoLeases
 from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.engine.store.polling import Polling
-from outbox_core.engine.store.store import MongoStore
+from outbox_core.engine.store.store import Store
 from outbox_core.events.store.feed import MongoEventFeed
 from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.operations.tasks.store.search import MongoSearch
@@ -202,7 +201,7 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
 
 @pytest.mark.promise("L21")
 def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
-    assert {name for name in (*vars(MongoStore), *vars(EngineStore)) if not name.startswith("_")} == {
+    assert {name for name in (*vars(Store), *vars(Store)) if not name.startswith("_")} == {
         "maintenance",
         "metrics",
         "pauses",

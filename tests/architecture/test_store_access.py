@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-
 from outbox_core.engine.store.handles import EngineMaintenance
+
 from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.retention.store.events import MongoRetention
@@ -39,7 +39,7 @@ def test_the_calls_of_retention_and_demand_that_span_tenants_are_listed():
 
 
 def test_only_the_wiring_names_the_mongodb_store():
-    assert modules_naming("MongoStore") == {"wiring.py"}
+    assert modules_naming("Store") == {"wiring.py"}
 
 
 def test_only_administrative_commands_use_the_drivers_database():

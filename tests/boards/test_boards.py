@@ -16,6 +16,7 @@ import pytest
 from outbox_core.boards.api import Boards
 from outbox_core.boards.changes import ColumnChanged
 from outbox_core.boards.model import CardChange
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.limits import MAX_COLUMN_CARDS
 from outbox_core.engine.model.effect import MACHINE_REASONS, STATE_DELETE, STATE_RENAME, WATCHDOG
 from outbox_core.errors import (
@@ -27,6 +28,7 @@ from outbox_core.errors import (
     UnclearCommitError,
 )
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.subscriptions.subscribing import add_subscription
@@ -40,7 +42,7 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import Board
     from outbox_core.boards.projectors import Projection
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
@@ -49,7 +51,7 @@ if TYPE_CHECKING:
 COLUMNS = ("todo", "doing", "done")
 
 
-def boards_of(harness: Harness, store: TenantStore | None = None) -> Boards:
+def boards_of(harness: Harness, store: Tenant | None = None) -> Boards:
     return Boards(store or harness.acme, harness.runtime())
 
 
@@ -62,12 +64,12 @@ def boards(harness: Harness) -> Boards:
     return made
 
 
-def events(store: TenantStore) -> list[Event]:
+def events(store: Tenant) -> list[Event]:
     """Return what the tenant's log tells."""
-    return [entry for entry in store.log.read_after(0, 10_000) if isinstance(entry, Event)]
+    return [entry for entry in store.part(MongoEventLog).read_after(0, 10_000) if isinstance(entry, Event)]
 
 
-def told(store: TenantStore) -> list[str]:
+def told(store: Tenant) -> list[str]:
     return [event.attributes.action for event in events(store)]
 
 
@@ -368,7 +370,7 @@ def many(boards: Boards, harness: Harness, count: int) -> None:
         example = boards.card("c")
         for number in range(count - 1):
             card = replace(example, card_id=f"c{number}", version=0, labels=("go",))
-            harness.acme.cards.put(card, transaction)
+            harness.acme.part(MongoCards).put(card, transaction)
         transaction.commit()
 
 
@@ -619,7 +621,7 @@ def test_one_event_id_from_many_threads_changes_the_card_once(mongo_harness: Mon
     assert told(mongo_harness.acme).count("labeled") == 1
 
 
-def before_find(store: TenantStore, number: int, other: Callable[[], object]) -> TenantStore:
+def before_find(store: Tenant, number: int, other: Callable[[], object]) -> Tenant:
     """Let another change commit just before the store is asked for known event ids for the `number`th time."""
     calls: list[object] = []
 
@@ -627,7 +629,7 @@ def before_find(store: TenantStore, number: int, other: Callable[[], object]) ->
         calls.append(args)
         if len(calls) == number:
             Context().run(other)  # Outside this thread's transaction.
-        return store.log.find(*args)
+        return store.part(MongoEventLog).find(*args)
 
     return with_calls(store, "log", find=find)
 
@@ -698,7 +700,7 @@ def test_a_card_that_enters_a_column_collides_with_its_rename_on_the_board(harne
     """The race above, its order held: the rename commits between the move's look at the board and its commit."""
     renamed: list[ColumnChanged] = []
     store = harness.other_process().tenant("acme")
-    get = store.boards.get
+    get = store.part(MongoBoards).get
 
     def get_then_rename(board_id: str, transaction: Any = None) -> Board:
         found = get(board_id, transaction)
@@ -706,7 +708,7 @@ def test_a_card_that_enters_a_column_collides_with_its_rename_on_the_board(harne
             renamed.append(Context().run(boards_of(harness).rename_column, "b", "doing", "next"))
         return found
 
-    store.boards.get = get_then_rename
+    store.part(MongoBoards).get = get_then_rename
     with pytest.raises(BoardNotFoundError, match="no column 'doing'"):
         boards_of(harness, store).move_card("c", "doing")
     assert boards.card("c").state == "todo"

@@ -8,6 +8,7 @@ from celery import chain, group
 from pymongo import MongoClient
 
 from outbox_core import OutboxWarning
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.tasks.sending.received import Received, store_received
 from outbox_core.tasks.serialization import encode_message
 from tests.checks.named import services
@@ -48,7 +49,7 @@ def test_duplicate_differs_fires_for_an_event_and_never_raises(shop, publish):
     publish({"total": 1})
     with pytest.warns(OutboxWarning, match=r"\[duplicate-differs:order.paid\]"):
         publish({"total": 2})
-    assert shop.outbox.tenant("default").log.get(["order-17"])["order-17"].data == {"total": 1}
+    assert shop.outbox.tenant("default").part(MongoEventLog).get(["order-17"])["order-17"].data == {"total": 1}
 
 
 def test_duplicate_differs_passes_for_a_repeated_event(publish, recwarn):

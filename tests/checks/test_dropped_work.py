@@ -8,6 +8,7 @@ from celery import Celery
 from outbox_core import ConfigurationError, Outbox, StrictModeError
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.events import append
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.tasks.sending.received import Received, store_received
 from outbox_core.tasks.serialization import encode_message
 from outbox_core.testing import OutboxTest
@@ -118,7 +119,7 @@ def publish_under_one_id(outbox):
     """Return the type of the event that has the id afterwards."""
     for name in ("order.placed", "order.paid"):
         outbox.publish(name, event_id="order-17")
-    return outbox.tenant("default").log.get(["order-17"])["order-17"].attributes.type
+    return outbox.tenant("default").part(MongoEventLog).get(["order-17"])["order-17"].attributes.type
 
 
 def test_an_outbox_without_an_app_can_allow_a_check(app_settings):

@@ -10,6 +10,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from outbox_core import StrictModeError
 from outbox_core.engine.keys.staged import RELAY, StagedKey
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.tasks.sending.staged_calls import relay_staged
 from tests.checks.reused_ids import each_kind, failures, send_event, send_signal, send_task, start
 from tests.tasks.conftest import app, flows, kit  # noqa: F401 - fixtures
@@ -38,7 +39,7 @@ def begin(mongo_server):
 def event_types(flows, tenant="default"):
     return [
         event.attributes.type
-        for event in flows.app.outbox.tenant(tenant).log.read_after(0, 20)
+        for event in flows.app.outbox.tenant(tenant).part(MongoEventLog).read_after(0, 20)
         if isinstance(event, Event)
     ]
 

@@ -14,6 +14,7 @@ from outbox_core import InvalidInputError, Outbox
 from outbox_core.cli import outbox
 from outbox_core.engine.model.dead_letters import REPAIRED
 from outbox_core.engine.model.operator_request import OperatorRequest
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.audit.report import Repair
 from outbox_core.subscriptions.subscribing import add_subscription
@@ -95,7 +96,7 @@ def test_a_repair_is_shown_first_then_done_and_audited(harness: MongoHarness) ->
     done = run("--tenant", "acme", "--repair", *SAID)
     assert done.exit_code == 0
     assert [line for line in done.stdout.splitlines() if line.endswith("; made again")]
-    (audit,) = harness.acme.audit.rows(code=REPAIRED)
+    (audit,) = harness.acme.part(MongoAuditLog).rows(code=REPAIRED)
     assert (audit.subject, audit.by, audit.why) == (WAITS, "ann", "it was deleted by hand")
     (tenant,) = document("--tenant", "acme", "--repair", *SAID)["tenants"]
     assert (tenant["found"], tenant["repairs"], tenant["mended"]) == ({}, {}, 0)

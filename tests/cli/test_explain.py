@@ -11,10 +11,13 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.cli import outbox
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.events.store.log import MongoEventLog
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.operations.explain import explain
 from outbox_core.operations.explain.model import (
     AttemptSummary,
@@ -23,6 +26,7 @@ from outbox_core.operations.explain.model import (
     RunSummary,
     SubscriptionMatch,
 )
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.harness.examples import new_effect
 from tests.stores.mongo.profiling import profiled
 
@@ -49,7 +53,7 @@ def opened(named_outbox: Outbox) -> Outbox:
     store = opened.tenant("t")
     with store.transactions.begin() as transaction:
         card = Card(tenant_id="t", card_id="c1", state="open", bot="counter", bot_args={"folder": HUSH})
-        store.cards.put(card, transaction)
+        store.part(MongoCards).put(card, transaction)
         transaction.commit()
     for number in range(1, 4):
         about = {"source": "board", "subject": "c1", "action": "placed", "state": "open"}
@@ -137,14 +141,14 @@ def test_a_subscription_and_a_run(opened: Outbox) -> None:
 
 def test_a_pause_is_reported_with_who_asked_for_it_and_why(opened: Outbox) -> None:
     said = OperatorRequest(by="ann", why="a look at it", operation="op")
-    assert opened.store.pauses.pause(Scope(PauseKind.BOT, "", "counter"), said)
+    assert opened.store.part(MongoPauses).pause(Scope(PauseKind.BOT, "", "counter"), said)
     opened.append("t", event_id="e4", type="order")
     opened.drain_tenant("t")
     told = lines("event", "e4")
     assert told[0].startswith("fired: subscription every, bot counter: paused; bot counter was paused at ")
     assert told[0].partition("; subscription receipts did not match")[0].endswith(" by ann: a look at it")
     assert lines("subscription", "every")[0].startswith("subscription every is enabled, but bot counter was paused")
-    assert opened.store.pauses.pause(Scope(PauseKind.TENANT, "t"), said)
+    assert opened.store.part(MongoPauses).pause(Scope(PauseKind.TENANT, "t"), said)
     opened.append("t", event_id="e5", type="order")
     assert lines("event", "e5")[0].startswith("has not fired: waiting for a drain: tenant t was paused at ")
 
@@ -234,8 +238,8 @@ def busy(opened: Outbox, named_database: Database[dict[str, Any]]) -> Database[d
     """Four thousand events of the tenant, drained in batches of a hundred, one in a hundred of the card."""
     database = named_database
     store = opened.tenant("t")
-    rules = store.subscriptions.remember(store.subscriptions.enabled())
-    now, first, last = store.log.head().now, 4, 4_003
+    rules = store.part(MongoSubscriptions).remember(store.part(MongoSubscriptions).enabled())
+    now, first, last = store.part(MongoEventLog).head().now, 4, 4_003
     events, rows, journal = [], [], []
     for seq in range(first, last + 1):
         event_id = f"f{seq:06d}"

@@ -25,8 +25,9 @@ from outbox_core.engine.telemetry.meters import Count, Raised
 from outbox_core.engine.telemetry.task_runs import BOUNDS, By, Runs, Series, TaskMetrics
 from outbox_core.errors import TransientError
 from outbox_core.operations.metrics.prometheus import COUNTERS, Snapshots, families
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.metrics.task_families import BUCKETS
-from outbox_core.schema.steps import apply_steps
+from outbox_core.schema.steps import MongoSchema, apply_steps
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.metrics import Overview
 from tests.cli.scraping import Looking, Samples, samples_of
@@ -86,7 +87,9 @@ def test_json_says_the_same_numbers(harness: MongoHarness) -> None:
 
 
 def test_json_says_of_each_alarm_what_it_is_about_and_since_when(harness: MongoHarness) -> None:
-    harness.store.metrics.raised([Raised(alarm="unknown_kind", subject="acme|send", text="nobody knows bot 'send'")])
+    harness.store.part(MongoMetricsStore).raised(
+        [Raised(alarm="unknown_kind", subject="acme|send", text="nobody knows bot 'send'")]
+    )
     document = json.loads(run("--json").stdout)
     (condition,) = document["conditions"]
     assert document["alarms"] == {"unknown_kind": 1}
@@ -129,7 +132,7 @@ def test_no_effect_is_read_however_many_there_are(harness: MongoHarness) -> None
     )
     found: list[dict[str, Any]] = []
     with profiled(harness.database, found):
-        seen = harness.store.metrics.read(20)
+        seen = harness.store.part(MongoMetricsStore).read(20)
     assert seen.rows["pending", "acme"] == seen.rows["failed", "acme"] == 400
     of_rows = [one for one in found if one["ns"].endswith(".trigger_effects") and "listIndexes" not in one["command"]]
     assert len(of_rows) >= 6
@@ -176,7 +179,7 @@ def test_an_exporter_follows_the_store_through_an_outage_and_ends_when_asked_to_
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "2s")
     database = connect(server.url, "watched", Limits())
     harness = MongoHarness(database)
-    harness.store.maintenance.ensure_schema()
+    harness.store.part(MongoSchema).ensure_schema()
     exporters = [Exporter(tmp_path / f"exporter{number}.log") for number in range(2)]
     try:
         assert exporters[0].scrape()["outbox_up{}"] == 1
@@ -264,9 +267,9 @@ def test_once_says_how_long_its_read_took(harness: MongoHarness) -> None:
 
 
 def test_every_family_is_there_before_anything_has_happened(harness: MongoHarness) -> None:
-    names = {family.name for family in families(harness.store.metrics.read(20))}
+    names = {family.name for family in families(harness.store.part(MongoMetricsStore).read(20))}
     assert {name for name, _, _ in COUNTERS.values()} < names
-    assert len(names) == len(list(families(harness.store.metrics.read(20))))
+    assert len(names) == len(list(families(harness.store.part(MongoMetricsStore).read(20))))
 
 
 def test_tasks_are_exported_by_name_and_queue(harness):
@@ -276,7 +279,7 @@ def test_tasks_are_exported_by_name_and_queue(harness):
     runs = Runs(succeeded=2, errors=1)
     for seconds in (0.1, 0.11, 10**7):
         runs.run.observe(seconds)
-    harness.store.metrics.add_runs({Series(By.NAME, "shop.mail"): runs, Series(By.QUEUE, "idle"): runs})
+    harness.store.part(MongoMetricsStore).add_runs({Series(By.NAME, "shop.mail"): runs, Series(By.QUEUE, "idle"): runs})
     expected = {
         "outbox_tasks{name=shop.mail,state=waiting}": 1,
         "outbox_tasks{name=shop.mail,state=scheduled}": 1,
@@ -318,7 +321,9 @@ def test_tasks_that_are_not_running_are_counted_from_index_keys(harness):
     found = []
     with profiled(harness.database, found):
         for tenant in (None, "acme"):
-            assert [one.tasks for one in harness.store.metrics.task_counts(tenant, 1_000).counts] == [600]
+            assert [one.tasks for one in harness.store.part(MongoMetricsStore).task_counts(tenant, 1_000).counts] == [
+                600
+            ]
     reads = [one for one in found if one["ns"].endswith(".trigger_effects")]
     assert {one["docsExamined"] for one in reads} == {0}
     assert not any(one.get("hasSortStage") for one in reads)

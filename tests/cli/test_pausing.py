@@ -16,6 +16,7 @@ from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.pausing import pause_work
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import append, materialize, said, subscription
 
@@ -93,9 +94,9 @@ def test_a_resumption_says_how_many_effects_resume(deployed: Outbox) -> None:
     for _ in range(3):
         deployed.append(ACME, type="thing")
     assert drain_tenant(deployed.tenant(ACME), deployed.runtime) is not None
-    assert deployed.tenant(ACME).effects.counts() == {"paused": 3}
+    assert deployed.tenant(ACME).part(MongoAdministeredEffects).counts() == {"paused": 3}
     assert "3 calls resumed" in run("resume", *KINDS["subscription"])
-    assert deployed.tenant(ACME).effects.counts() == {"pending": 3}
+    assert deployed.tenant(ACME).part(MongoAdministeredEffects).counts() == {"pending": 3}
 
 
 def test_all_consumers_of_a_tenant_are_paused_where_none_is_named(deployed: Outbox) -> None:

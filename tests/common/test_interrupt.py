@@ -28,12 +28,14 @@ from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntrop
 from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.mongo.client import connect, may_interrupt
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.engine.store.store import MongoStore
+from outbox_core.engine.store.store import Store
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.append import append_events
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import new_event, subscription
 from tests.harness.surroundings import KnownBots, new_runtime
 from tests.waiting import awake
@@ -42,8 +44,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from outbox_core.dev import EmbeddedMongo
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Run
 
 LIMIT = timedelta(milliseconds=300)
@@ -169,9 +171,9 @@ class Deployment:
         self.limits = Limits(**{"effect_time_limit": LIMIT, "transactional_time_limit": LIMIT, **limits})
         clock, entropy = SystemClock(), SystemEntropy()
         self.database = connect(mongo.url, database, self.limits)
-        store = MongoStore(self.database, self.limits, clock, entropy)
-        store.maintenance.ensure_schema()
-        self.tenant: TenantStore = store.tenant("acme")
+        store = Store(self.database, self.limits, clock, entropy)
+        store.part(MongoSchema).ensure_schema()
+        self.tenant: Tenant = store.tenant("acme")
         self.surroundings: dict[str, Any] = {
             "clock": clock,
             "entropy": entropy,
@@ -230,7 +232,7 @@ def test_a_bot_that_never_returns_spends_its_attempts_and_is_dead_lettered_while
         deployment.make_due()
     run_slice(deployment.tenant, runtime)
     assert sorted(ran) == ["a"] * 5 + ["b"]
-    record = deployment.tenant.effects.get(deployment.rows()[0]["_id"])["run"]
+    record = deployment.tenant.part(MongoAdministeredEffects).get(deployment.rows()[0]["_id"])["run"]
     assert record["error"] == "timed out after 0.3s"
 
 

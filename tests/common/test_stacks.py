@@ -12,6 +12,7 @@ from outbox_core.common.stacks import Stack
 from outbox_core.common.system import MAX_WAIT_S
 from outbox_core.observers.leases import ConsumerHeartbeat
 from outbox_core.worker.celery.runs import Runs, held_as
+from tests.harness.surroundings import as_observed
 from tests.simulation.observing import watched
 from tests.waiting import wait_until
 
@@ -119,7 +120,7 @@ def test_a_poll_that_is_blocked_in_its_log_loses_its_consumers_lease(harness):
     store, runtime, handler = harness.acme, harness.runtime(), SlowHandler()
     duration = runtime.limits.consumer_lease
     watched(store, runtime, 1)
-    lease = store.consumers.lease("cache", "blocked", duration)
+    lease = as_observed(store).consumers.lease("cache", "blocked", duration)
 
     def poll():
         with ConsumerHeartbeat(store, runtime, lease, runtime.clock.monotonic()):
@@ -128,7 +129,7 @@ def test_a_poll_that_is_blocked_in_its_log_loses_its_consumers_lease(harness):
     def is_taken_over():
         harness.advance(duration / 3)
         threading.Event().wait(2 * MAX_WAIT_S)  # The heartbeat reads the clock this often.
-        return store.consumers.lease("cache", "other", duration)
+        return as_observed(store).consumers.lease("cache", "other", duration)
 
     with in_thread(poll, handler):
         wait_until(lambda: handler.begun)

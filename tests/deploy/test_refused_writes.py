@@ -16,6 +16,7 @@ from outbox_core.cli import outbox as commands
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.errors import UnreachableError
 from outbox_core.operations.health.doctor import Doctor
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 from outbox_core.settings import Settings
 from tests.cluster.replica_set import ReplicaSet
 from tests.flower.pages import BASIC, serving
@@ -151,5 +152,5 @@ def test_a_replica_set_without_a_primary_is_not_blamed_on_the_url(replica_set):
         member.kill()
     wait_until(lambda: primary.hello().get("secondary"), 60, "the primary to step down")
     with installed(replica_set.url) as app, pytest.raises(UnreachableError, match="has no primary"):
-        app.outbox.store.write_probe.refusal()
+        app.outbox.store.part(MongoWriteProbe).refusal()
     replica_set.heal()

@@ -15,6 +15,7 @@ from outbox_core.engine.mongo.abandoned import driver_info
 from outbox_core.engine.store.polling import LimitReads
 from outbox_core.errors import ContentionError
 from outbox_core.operations.health.store.deployment import SHARD_KEYS
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.deploy.mongo_servers import cluster
 from tests.deploy.site import HOSTED, add_fetch
 from tests.deploy.tagged_runs import TaggedRuns
@@ -116,7 +117,7 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
     assert site.outbox.effects("done").rows
 
     beat.kill()
-    site.outbox.tenant("z").subscriptions.remove("ordered")  # Its limit spans tenants.
+    site.outbox.tenant("z").part(MongoSubscriptions).remove("ordered")  # Its limit spans tenants.
     # Change streams lag on shards. The worker's must report this before the profile starts, as the test's own does.
     with site.database.trigger_effects.watch([{"$match": {"fullDocument.event_id": "last"}}]) as stream:
         site.outbox.append("a", type="order", event_id="last")

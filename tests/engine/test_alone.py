@@ -105,7 +105,7 @@ class Worker:
 
 
 class Tenant:
-    """The part of an `EngineTenant` that a plain call needs."""
+    """The part of an `Tenant` that a plain call needs."""
 
     def __init__(self, database, tenant_id, clock):
         self.tenant_id = tenant_id

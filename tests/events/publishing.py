@@ -4,6 +4,7 @@ from functools import reduce
 
 from outbox_core.common.limits import MAX_JSON_DEPTH
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 
 
 def nested(value, depth):
@@ -17,5 +18,5 @@ def largest(limit):
 
 def log_of(outbox, tenant="default"):
     """Return the type of each event, and None for each filled number."""
-    entries = outbox.tenant(tenant).log.read_after(0, 100)
+    entries = outbox.tenant(tenant).part(MongoEventLog).read_after(0, 100)
     return [one.attributes.type if isinstance(one, Event) else None for one in entries]

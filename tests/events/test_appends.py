@@ -10,6 +10,7 @@ import pytest
 
 from outbox_core.errors import UnclearCommitError
 from outbox_core.events.append import append_events
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.subscriptions.drain import Step
 from tests.harness.base import ACME
@@ -90,7 +91,7 @@ def test_a_transaction_hints_once_it_is_committed_and_only_where_it_turned_the_t
 @pytest.mark.parametrize(("size", "expected"), [(10, [4, 5]), (200_000, [1, 2])])
 def test_an_append_over_a_slow_link_loses_its_numbers_once_at_most(harness, monkeypatch, size, expected):
     store, runtime = harness.acme, harness.runtime()
-    insert = type(store.log).insert
+    insert = type(store.part(MongoEventLog)).insert
     tries = []
 
     def slow_insert(log, events, *args):
@@ -102,6 +103,6 @@ def test_an_append_over_a_slow_link_loses_its_numbers_once_at_most(harness, monk
                 harness.advance(timedelta(seconds=2))
         return insert(log, events, *args)
 
-    monkeypatch.setattr(type(store.log), "insert", slow_insert)
+    monkeypatch.setattr(type(store.part(MongoEventLog)), "insert", slow_insert)
     events = [replace(new_event(name), data={"text": "x" * size}) for name in "ab"]
     assert [one.seq for one in append_events(store, runtime, events)] == expected

@@ -28,11 +28,13 @@ from outbox_core import InvalidInputError, Outbox, StrictModeError
 from outbox_core.cli import outbox as cli
 from outbox_core.cli.options import parse_time
 from outbox_core.errors import SubscriptionNotFoundError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.handlers import registry
 from outbox_core.local import LocalOutbox
 from outbox_core.sources.files import _items, read_lines
 from outbox_core.sources.github import read_delivery
 from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.deliveries import EXAMPLES, deliveries_of, issue_payload
 
 OBJECT_ID, KEY = ObjectId("65f0a1b2c3d4e5f601234567"), uuid.UUID(int=7)
@@ -76,7 +78,7 @@ def work(outbox):
 
 
 def stored(outbox, event_id, tenant="acme"):
-    return outbox.tenant(tenant).log.get([event_id])[event_id]
+    return outbox.tenant(tenant).part(MongoEventLog).get([event_id])[event_id]
 
 
 @pytest.mark.promise("E09")
@@ -260,7 +262,7 @@ def test_the_update_command_changes_only_the_given_fields(named_outbox):
     named_outbox.subscribe("acme", "s", "old", types=["order"], labels=["bug"], repo="r")
     result = CliRunner().invoke(cli, "subscriptions update --tenant acme s --var to=3 --clear labels")
     assert result.output == "s is updated and matches repo: r; types: order\n"
-    (rule,) = named_outbox.tenant("acme").subscriptions.all()
+    (rule,) = named_outbox.tenant("acme").part(MongoSubscriptions).all()
     assert (rule.vars, rule.repo, rule.match.types, rule.match.labels) == ({"to": 3}, "r", ("order",), ())
     for wrong in ("", "--bot missing", "--type ' order'"):
         assert CliRunner().invoke(cli, f"subscriptions update --tenant acme s {wrong}").exit_code == 2

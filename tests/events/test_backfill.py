@@ -7,11 +7,14 @@ import pytest
 from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.run.slice import run_slice
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.audit import audit_tenant
 from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range
+from outbox_core.operations.retention.store.events import MongoRetention
 from outbox_core.subscriptions.backfill import give_events
 from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.testing import OutboxTest
 from tests.harness.examples import subscription
@@ -64,7 +67,7 @@ def test_no_event_is_given_again_after_its_records_have_expired(harness):
     drained(harness, "only-in-the-journal")
     assert run_all(harness) == ["only-in-the-journal"]
     expire(harness)
-    harness.acme.subscriptions.remove("s")
+    harness.acme.part(MongoSubscriptions).remove("s")
     drained(harness, "between")
     subscribe(harness)
     report = backfill(harness)
@@ -109,7 +112,7 @@ def test_an_old_event_without_a_journal_entry_is_skipped_and_reported(harness):
 def test_it_says_if_part_of_the_range_was_pruned(harness):
     drained(harness, "pruned", "old", "new")
     make_old(harness, "pruned")
-    harness.store.maintenance.retention.prune_events("acme", timedelta(days=50), 100)
+    harness.store.part(MongoRetention).prune_events("acme", timedelta(days=50), 100)
     make_old(harness, "old")
     subscribe(harness)
     assert backfill(harness, "1d").warnings == []
@@ -137,7 +140,9 @@ def test_give_events_gives_each_once_at_normal_priority(harness):
     drained(harness, "during")
     for expected in ([("before", 0)], []):
         expire(harness)
-        assert give_events(harness.acme, harness.runtime(), added, harness.acme.log.read_after(0, 9)) == len(expected)
+        assert give_events(
+            harness.acme, harness.runtime(), added, harness.acme.part(MongoEventLog).read_after(0, 9)
+        ) == len(expected)
         assert [(row["event_id"], row["rank"]) for row in harness.raw("trigger_effects")] == expected
 
 

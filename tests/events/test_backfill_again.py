@@ -9,6 +9,7 @@ from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.handover import Handovers
 from outbox_core.subscriptions.retiring import Handover
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.events.backfilling import by_subject, expire, publish
 
 pytestmark = pytest.mark.promise("E67", "E68")
@@ -40,7 +41,7 @@ def test_a_successor_gets_a_waiting_repetition_of_an_event_that_it_has_had(app, 
     publish(kit, 1)
     kit.run_to_the_end()
     kit.backfill("former", again=True)
-    successors = [one for one in kit.outbox.tenant("test").subscriptions.enabled() if one.sub_id == "index"]
+    successors = [one for one in kit.outbox.tenant("test").part(MongoSubscriptions).enabled() if one.sub_id == "index"]
     for cancels in (False, True):
         handover = Handover(sub_id="former", token="", successors=successors, cancels=cancels)
         assert Handovers(kit.outbox.store, kit.outbox.runtime).carry_out(handover)

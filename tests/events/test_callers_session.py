@@ -21,6 +21,7 @@ from outbox_core.dev import EmbeddedMongo
 from outbox_core.engine.mongo.sessions import transaction_options
 from outbox_core.errors import ConfigurationError, ContentionError, InvalidInputError, InvariantError, TransientError
 from outbox_core.events.append import append_in_session
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.subscriptions.drain import Step
 from tests.harness.base import ACME
 from tests.harness.examples import new_event
@@ -35,9 +36,9 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.append import Appended
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from tests.harness.on_mongo import MongoHarness
 
 GRACE = timedelta(seconds=31)
@@ -50,7 +51,7 @@ class Caller:
     def __init__(self, harness: MongoHarness, url: str) -> None:
         self.harness = harness
         self.client: MongoClient[dict[str, Any]] = MongoClient(url)
-        self.store: TenantStore = harness.acme
+        self.store: Tenant = harness.acme
         self.runtime: Runtime = harness.runtime()
         self.orders.insert_one({"_id": "shared", "version": 0})
 
@@ -121,7 +122,7 @@ def test_an_event_id_that_the_transaction_sees_gives_its_number_and_takes_none(c
         (own,) = caller.append(session, "b")
         assert (own.seq, own.duplicate) == (2, True)
     assert caller.log() == ["a", "b"]
-    assert caller.store.log.head().last_seq == 2
+    assert caller.store.part(MongoEventLog).head().last_seq == 2
 
 
 @pytest.mark.promise("E02")
@@ -138,7 +139,7 @@ def test_a_transaction_that_goes_on_to_see_what_another_wrote_has_the_higher_num
 
 
 def _then(caller: Caller, count: int) -> Any:
-    allocation = caller.store.log.allocate(count)
+    allocation = caller.store.part(MongoEventLog).allocate(count)
     with caller.client.start_session() as session, session.start_transaction():
         caller.orders.update_one({"_id": "shared"}, {"$inc": {"version": 1}}, session=session)
         caller.append(session, "theirs")
@@ -213,7 +214,7 @@ def test_with_transaction_runs_again_by_itself_after_a_duplicate_that_raced_past
     runs = []
 
     def raced(count: int, **_) -> Any:
-        allocation = caller.store.log.allocate(count)
+        allocation = caller.store.part(MongoEventLog).allocate(count)
         append(caller.store, caller.runtime, "twice")
         return allocation
 
@@ -275,7 +276,7 @@ def test_an_event_that_is_too_large_is_refused_before_a_number_is_taken(caller: 
             caller.append(session, "a", data={"text": "x" * 300_000})
         caller.append(session, "b")
     assert caller.log() == ["b"]
-    assert caller.store.log.head().last_seq == 1
+    assert caller.store.part(MongoEventLog).head().last_seq == 1
 
 
 @pytest.mark.promise("E02")
@@ -306,7 +307,7 @@ def test_a_transaction_that_could_lose_an_event_is_refused_in_one_line_that_says
         session.abort_transaction()
     assert "\n" not in str(refused.value)
     assert "start it with " in str(refused.value)
-    assert caller.store.log.head().last_seq == 0
+    assert caller.store.part(MongoEventLog).head().last_seq == 0
 
 
 @pytest.mark.promise("E02")
@@ -385,7 +386,7 @@ def test_anything_but_a_session_with_an_open_transaction_is_refused(caller: Call
             with session.start_transaction():
                 caller.orders.insert_one({}, session=session)
             session.end_session()
-    assert caller.store.log.head().last_seq == 0
+    assert caller.store.part(MongoEventLog).head().last_seq == 0
 
 
 @pytest.mark.long
@@ -399,7 +400,7 @@ def test_a_session_of_another_replica_set_is_refused(caller: Caller, tmp_path: P
         ):
             caller.append(session, "a")
         assert caller.harness.database.name not in client.list_database_names()
-    assert caller.store.log.head().last_seq == 0
+    assert caller.store.part(MongoEventLog).head().last_seq == 0
 
 
 @pytest.mark.promise("E02")
@@ -489,5 +490,5 @@ def test_numbers_follow_the_order_of_conflicting_transactions_among_sixteen_writ
         if drain(caller.store, caller.runtime).step is Step.CAUGHT_UP:
             break
         caller.harness.advance(GRACE)
-    assert cursor_of(caller.harness, ACME) == caller.store.log.head().last_seq
+    assert cursor_of(caller.harness, ACME) == caller.store.part(MongoEventLog).head().last_seq
     assert sorted(one for one in caller.log() if one != "-") == sorted(seqs)

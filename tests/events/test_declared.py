@@ -10,6 +10,7 @@ from outbox_core.engine.model.workers import WorkerReport
 from outbox_core.events.store.model import DeclarationState
 from outbox_core.operations.handover import Handovers
 from outbox_core.subscriptions.declaring import SubscriptionSync
+from outbox_core.subscriptions.store.declarations import MongoDeclarations
 from outbox_core.subscriptions.versions import declared_by
 from outbox_core.testing import OutboxTest
 
@@ -202,7 +203,7 @@ def test_a_removal_lasts_until_a_worker_starts(fleet, cli):
 def test_a_subscription_that_an_earlier_release_has_left_waiting_becomes_active(fleet, kit):
     fleet.start("old", ["a"])
     fleet.stop("old")
-    declarations = kit.outbox.store.declarations
+    declarations = kit.outbox.store.part(MongoDeclarations)
     assert declarations.put(replace(declarations.all()["mail"], state=DeclarationState.WAITING))
     assert fleet.run(0) == []
     assert fleet.start("new", ["a"]) == ["a"]

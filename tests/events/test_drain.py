@@ -11,12 +11,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import EventConflictError, InvalidInputError, TransientError
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import event, subscription
@@ -38,7 +41,7 @@ def test_the_drain_waits_at_an_allocated_number_and_delivers_its_late_event_once
     """A writer takes a number and stalls; another commits the next one (watermill 311, protean 1088)."""
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
-    late = store.log.allocate(1)
+    late = store.part(MongoEventLog).allocate(1)
     append(store, runtime, "b")
     assert drain(store, runtime).step is Step.WAITING
     assert cursor_of(harness, ACME) == 0
@@ -46,7 +49,7 @@ def test_the_drain_waits_at_an_allocated_number_and_delivers_its_late_event_once
     harness.advance(GRACE + timedelta(seconds=6))
     assert drain_whole(store, runtime).reached_seq == 2
     with pytest.raises(EventConflictError) as refused:
-        store.log.insert([event(late.first_seq, "a", now=late.now)])
+        store.part(MongoEventLog).insert([event(late.first_seq, "a", now=late.now)])
     assert refused.value.taken == {late.first_seq}
     append(store, runtime, "a")
     drain_whole(store, runtime)
@@ -58,12 +61,12 @@ def test_the_drain_waits_at_an_allocated_number_and_delivers_its_late_event_once
 def test_a_writer_that_arrives_within_the_grace_keeps_its_place(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
-    late = store.log.allocate(1)
+    late = store.part(MongoEventLog).allocate(1)
     append(store, runtime, "b")
     drain(store, runtime)
     harness.advance(GRACE - timedelta(seconds=5))
     assert drain(store, runtime).step is Step.WAITING
-    store.log.insert([event(late.first_seq, "a", now=late.now)])
+    store.part(MongoEventLog).insert([event(late.first_seq, "a", now=late.now)])
     drain_whole(store, runtime)
     rows = rows_of(harness, ACME)
     assert {name: row["seq"] for name, row in rows.items()} == {"a|s": 1, "b|s": 2}
@@ -72,11 +75,11 @@ def test_a_writer_that_arrives_within_the_grace_keeps_its_place(harness: Harness
 def test_later_events_wait_only_briefly_for_a_writer_outside_a_transaction(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
-    store.log.allocate(1, direct=True)
-    store.log.allocate(2, direct=True)
-    store.log.allocate(1)
+    store.part(MongoEventLog).allocate(1, direct=True)
+    store.part(MongoEventLog).allocate(2, direct=True)
+    store.part(MongoEventLog).allocate(1)
     append(store, runtime, "a")
-    assert store.log.head().direct == (range(1, 4), range(5, 6))
+    assert store.part(MongoEventLog).head().direct == (range(1, 4), range(5, 6))
     assert drain(store, runtime).step is Step.WAITING
     harness.advance(timedelta(seconds=1))
     assert drain(store, runtime).reached_seq == 0
@@ -93,10 +96,10 @@ def test_later_events_wait_only_briefly_for_a_writer_outside_a_transaction(harne
 def test_the_age_of_a_gap_counts_from_first_sight_whatever_an_event_says(harness: Harness) -> None:
     """The event behind the hole carries a time of an hour ago (AxonFramework 4829)."""
     store, runtime = harness.acme, harness.runtime()
-    store.log.allocate(1)
-    behind = store.log.allocate(1)
+    store.part(MongoEventLog).allocate(1)
+    behind = store.part(MongoEventLog).allocate(1)
     hour_ago = harness.now() - timedelta(hours=1)
-    store.log.insert([event(behind.first_seq, "b", now=hour_ago)])
+    store.part(MongoEventLog).insert([event(behind.first_seq, "b", now=hour_ago)])
     assert drain(store, runtime).step is Step.WAITING
     harness.advance(timedelta(seconds=20))
     assert drain(store, runtime).step is Step.WAITING
@@ -111,7 +114,7 @@ def test_a_permanent_gap_is_filled_on_time_with_one_warning_by_any_worker(
 ) -> None:
     """Drained each second, by another process each time (Eventuous PR 588)."""
     store, runtime = harness.acme, harness.runtime(slice_time=timedelta(milliseconds=1))
-    store.log.allocate(1)
+    store.part(MongoEventLog).allocate(1)
     append(store, runtime, "b")
     seconds, began = 0, time.monotonic()
     while cursor_of(harness, ACME) == 0:
@@ -131,11 +134,11 @@ def test_a_permanent_gap_is_filled_on_time_with_one_warning_by_any_worker(
 @pytest.mark.promise("E03")
 def test_two_gaps_each_get_their_own_grace_period(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
-    store.log.allocate(1)
+    store.part(MongoEventLog).allocate(1)
     append(store, runtime, "b")
     drain(store, runtime)
     harness.advance(timedelta(seconds=20))
-    store.log.allocate(1)
+    store.part(MongoEventLog).allocate(1)
     append(store, runtime, "d")
     drain(store, runtime)
     harness.advance(timedelta(seconds=12))
@@ -151,11 +154,11 @@ def test_trailing_unused_numbers_cost_one_grace_period(harness: Harness) -> None
     """A hundred numbers die with their process (marten 2681)."""
     store, runtime = harness.acme, harness.runtime()
     append(store, runtime, "a")
-    store.log.allocate(100)
+    store.part(MongoEventLog).allocate(100)
     drain(store, runtime)
     harness.advance(GRACE + timedelta(seconds=6))
     assert drain_whole(store, runtime).reached_seq == 101
-    assert store.log.clear_undrained(101)
+    assert store.part(MongoEventLog).clear_undrained(101)
 
 
 @pytest.mark.promise("E07")
@@ -163,13 +166,13 @@ def test_a_new_subscription_skips_earlier_events_but_matches_those_that_fill_ear
     """A number below the horizon that arrives after the rule was answered for is no history."""
     store, runtime = harness.acme, harness.runtime()
     append(store, runtime, "history")
-    late = store.log.allocate(1)
+    late = store.part(MongoEventLog).allocate(1)
     append(store, runtime, "inserted")
-    store.log.allocate(1)  # given out, never inserted: the horizon is what is inserted
+    store.part(MongoEventLog).allocate(1)  # given out, never inserted: the horizon is what is inserted
     rule = add_subscription(store, subscription("s")).rule
     assert rule.horizon.highest == 3
-    store.log.insert([event(late.first_seq, "late", now=late.now)])
-    store.log.fill([4])
+    store.part(MongoEventLog).insert([event(late.first_seq, "late", now=late.now)])
+    store.part(MongoEventLog).fill([4])
     append(store, runtime, "new")
     drain_whole(store, runtime)
     assert sorted(rows_of(harness, ACME)) == ["late|s", "new|s"]
@@ -179,7 +182,7 @@ def test_a_new_subscription_skips_earlier_events_but_matches_those_that_fill_ear
 def test_a_subscription_that_is_enabled_again_misses_what_happened_meanwhile(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
-    store.subscriptions.set_enabled("s", enabled=False)
+    store.part(MongoSubscriptions).set_enabled("s", enabled=False)
     append(store, runtime, "meanwhile")
     assert enable_subscription(store, "s")
     append(store, runtime, "after")
@@ -200,7 +203,7 @@ def test_adding_a_subscription_again_returns_the_first_and_a_different_one_with_
     }
     first = add_subscription(store, subscription("s", **given))
     append(store, runtime, "between")
-    store.subscriptions.set_enabled("s", enabled=False)
+    store.part(MongoSubscriptions).set_enabled("s", enabled=False)
     turned = {**given, "types": ("other", "thing")}
     again = add_subscription(store, subscription("s", **turned, origin="cli", created_by="ann"))
     assert (first.fresh, again.fresh) == (True, False)
@@ -274,7 +277,7 @@ def test_a_transient_error_leaves_no_effect_and_no_cursor_move_and_the_next_tick
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
     with store.transactions.begin() as transaction:
-        store.cards.put(Card(tenant_id=ACME, card_id="c1"), transaction)
+        store.part(MongoCards).put(Card(tenant_id=ACME, card_id="c1"), transaction)
         transaction.commit()
     append(store, runtime, "a")
     append(store, runtime, "b", source="board", subject="c1")
@@ -291,7 +294,7 @@ def test_events_of_a_deleted_card_are_skipped_and_recorded_except_its_deletion(h
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
     with store.transactions.begin() as transaction:
-        store.cards.put(Card(tenant_id=ACME, card_id="gone", deleted_at=harness.now()), transaction)
+        store.part(MongoCards).put(Card(tenant_id=ACME, card_id="gone", deleted_at=harness.now()), transaction)
         transaction.commit()
     append(store, runtime, "labeled", source="board", subject="gone", action="labeled")
     append(store, runtime, "deleted", source="board", subject="gone", action="deleted")
@@ -341,13 +344,13 @@ def test_a_drain_that_lost_the_race_reads_again_and_harms_nothing(harness: Harne
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
     append(store, runtime, "a")
-    stale = store.progress.load()
-    store.log.allocate(1)
+    stale = store.part(MongoDrainProgress).load()
+    store.part(MongoEventLog).allocate(1)
     drain(store, runtime)
-    moved = store.progress.load()
+    moved = store.part(MongoDrainProgress).load()
     assert moved.rev > stale.rev
-    assert not store.progress.commit(stale, seq=stale.seq, marks=(), poison=stale.poison, entry=None)
-    assert store.progress.load().marks == moved.marks
+    assert not store.part(MongoDrainProgress).commit(stale, seq=stale.seq, marks=(), poison=stale.poison, entry=None)
+    assert store.part(MongoDrainProgress).load().marks == moved.marks
 
 
 @pytest.mark.promise("E03", "E04")
@@ -355,15 +358,15 @@ def test_a_writer_that_lands_just_before_its_number_is_filled_is_read_and_delive
     """The cursor moves over numbers that were read, not over those that a fill has answered for."""
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
-    late = store.log.allocate(1)
+    late = store.part(MongoEventLog).allocate(1)
     append(store, runtime, "b")
     drain(store, runtime)
     harness.advance(GRACE + timedelta(seconds=6))
 
     def land_then_fill(seqs: Sequence[int], **options: bool) -> int:
         if late.first_seq in seqs:
-            store.log.insert([event(late.first_seq, "a", now=late.now)])
-        return store.log.fill(seqs, **options)
+            store.part(MongoEventLog).insert([event(late.first_seq, "a", now=late.now)])
+        return store.part(MongoEventLog).fill(seqs, **options)
 
     drain_whole(with_calls(store, "log", fill=land_then_fill), runtime)
     assert sorted(rows_of(harness, ACME)) == ["a|s", "b|s"]
@@ -395,8 +398,8 @@ def test_two_adjacent_poison_events_are_dead_lettered_after_twenty_ticks_however
     """Four drains within a second count as one tick."""
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
-    allocation = store.log.allocate(4)
-    store.log.insert(
+    allocation = store.part(MongoEventLog).allocate(4)
+    store.part(MongoEventLog).insert(
         [
             event(seq, f"e{seq}", now=allocation.now, labels=OVERSIZED if seq in {2, 3} else ())
             for seq in allocation.seqs
@@ -406,7 +409,7 @@ def test_two_adjacent_poison_events_are_dead_lettered_after_twenty_ticks_however
     assert sorted(rows_of(harness, ACME)) == ["e1|s"]
     for _ in range(4):
         drain(store, runtime)
-    assert store.progress.load().poison.counts == {2: 1, 3: 1}
+    assert store.part(MongoDrainProgress).load().poison.counts == {2: 1, 3: 1}
     for tick in range(2, 20):
         harness.advance(timedelta(seconds=6))
         assert drain(store, runtime).step is Step.BLOCKED, tick
@@ -418,7 +421,7 @@ def test_two_adjacent_poison_events_are_dead_lettered_after_twenty_ticks_however
     assert rows["#event|acme|e2"]["state"] == "failed"
     errors = [record for record in caplog.records if record.levelno >= logging.ERROR]
     assert len(errors) == 2
-    assert store.progress.load().poison.counts == {}
+    assert store.part(MongoDrainProgress).load().poison.counts == {}
 
 
 @pytest.mark.promise("E15")
@@ -430,7 +433,7 @@ def test_an_outage_is_not_counted_as_poison(harness: Harness) -> None:
         with pytest.raises(TransientError):
             drain_tenant(FaultyStore(harness.store, transient_at("effects.materialize")).tenant(ACME), runtime)
         harness.advance(timedelta(seconds=6))
-    assert store.progress.load().poison.counts == {}
+    assert store.part(MongoDrainProgress).load().poison.counts == {}
     drain_whole(store, runtime)
     assert sorted(rows_of(harness, ACME)) == ["a|s"]
 
@@ -442,7 +445,7 @@ def test_disabling_the_last_subscription_strands_neither_events_nor_effects(harn
     append(store, runtime, "a")
     drain_whole(store, runtime)
     append(store, runtime, "b")
-    store.subscriptions.set_enabled("s", enabled=False)
+    store.part(MongoSubscriptions).set_enabled("s", enabled=False)
     harness.hints.sent.clear()
     assert dispatch_drains(harness.store, runtime) == 1
     assert dispatch_slices(harness.store, runtime) == 1
@@ -472,7 +475,7 @@ def test_what_is_appended_while_a_drain_clears_the_flag_is_drained_by_it(harness
     add_subscription(store, subscription("s"))
     append(store, runtime, "a")
     clears = 0
-    log = store.log
+    log = store.part(MongoEventLog)
 
     class Racing:
         def __getattr__(self, name: str) -> object:

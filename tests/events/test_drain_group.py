@@ -8,8 +8,10 @@ from bson.raw_bson import RawBSONDocument
 
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.errors import InvariantError, TransientError
+from outbox_core.events.store.undrained import MongoUndrained
 from outbox_core.operations.audit import audit_tenant
 from outbox_core.subscriptions.drain import Step, drain_group, drain_tenant
+from outbox_core.subscriptions.store.group import MongoGroup
 from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.examples import claim, done, materialize, new_effect, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at
@@ -56,7 +58,7 @@ class Deployment:
 
     def require_finished(self):
         assert self.states() == ["done"] * 3
-        assert self.harness.store.maintenance.undrained_tenants("", 10) == []
+        assert self.harness.store.part(MongoUndrained).undrained_tenants("", 10) == []
         assert all(audit_tenant(store, self.runtime).proven for store in self.stores.values())
         assert all(run["_id"][0] == run["tenant_id"] == run["args"]["owner"] for run in self.harness.raw("runs"))
 
@@ -104,7 +106,7 @@ def test_a_tenant_with_an_obstacle_is_drained_by_itself(three, obstacle):
     assert (steps["a"], steps["c"], three.faulty.calls.count("progress.load")) == (Step.CAUGHT_UP, Step.CAUGHT_UP, 1)
     three.run("ac")
     assert three.ran == ["a", "c"]
-    undrained = three.harness.store.maintenance.undrained_tenants("", 10)
+    undrained = three.harness.store.part(MongoUndrained).undrained_tenants("", 10)
     assert undrained == ([] if steps["b"] is Step.CAUGHT_UP else ["b"])
     assert (steps["b"] is Step.CAUGHT_UP) == (obstacle != "gap")
 
@@ -129,7 +131,7 @@ def test_one_damaged_document_does_not_delay_the_other_tenants(mongo_harness, co
     three.drain()
     three.run("ac")
     assert [mongo_harness.row(f"{tenant}|e|s")["state"] for tenant in "ac"] == ["done", "done"]
-    assert set(mongo_harness.store.maintenance.undrained_tenants("", 10)) <= {"b"}
+    assert set(mongo_harness.store.part(MongoUndrained).undrained_tenants("", 10)) <= {"b"}
 
 
 @pytest.mark.promise("E12")
@@ -163,7 +165,7 @@ def test_a_tenant_that_another_drain_wins_is_not_run_twice(three):
 @pytest.mark.promise("E13", "E16")
 def test_the_flag_stays_set_if_the_cursor_did_not_move(three):
     three.drain(Fault("group.read", When.AFTER, None, then=lambda: three.harness.change("trigger_cursors", "b", rev=9)))
-    assert three.harness.store.maintenance.undrained_tenants("", 10) == ["b"]
+    assert three.harness.store.part(MongoUndrained).undrained_tenants("", 10) == ["b"]
 
 
 @pytest.mark.promise("E16")
@@ -213,9 +215,9 @@ def test_a_group_reaches_only_the_tenants_that_it_names(three):
     ids = materialize(harness.acme, 1, now=harness.now())
     held = claim(harness.acme, 1, lease)
     group = harness.store.group(["a", "b"])
-    assert group.read(10).keys() == {"a", "b"}
-    group.clear_undrained({"c": 2})
-    assert harness.store.maintenance.undrained_tenants("", 10) == TENANTS
+    assert group.part(MongoGroup).read(10).keys() == {"a", "b"}
+    group.part(MongoGroup).clear_undrained({"c": 2})
+    assert harness.store.part(MongoUndrained).undrained_tenants("", 10) == TENANTS
     assert (group.effects.renew(held, ids, lease), group.effects.release(held, ids)) == (0, 0)
     assert not group.effects.settle_claims([(held, {ids[0]: done()})]).owned
     with pytest.raises(InvariantError):

@@ -7,9 +7,11 @@ from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.repeats import RECEIPTS_OF, WEBHOOK_ID
 from outbox_core.engine.store.outcomes import OutcomeWrites
 from outbox_core.errors import AccessDeniedError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.operations.handover import Handovers
 from outbox_core.subscriptions.retiring import Handover
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.testing import OutboxTest
 from tests.events.backfilling import expire
 
@@ -52,7 +54,7 @@ def kit(app, receiver):
 
 
 def set_enabled(kit, enabled):
-    kit.outbox.tenant("test").subscriptions.set_enabled("s", enabled=enabled)
+    kit.outbox.tenant("test").part(MongoSubscriptions).set_enabled("s", enabled=enabled)
 
 
 def disable_with_waiting_call(kit, subscriber, *, has_begun=True):
@@ -103,7 +105,7 @@ def test_a_call_fails_if_the_role_cannot_record_its_drop(kit, subscriber, monkey
         raise AccessDeniedError("not authorized")
 
     disable_with_waiting_call(kit, subscriber)
-    monkeypatch.setattr(type(kit.outbox.tenant("test").log), "mark_dropped", deny)
+    monkeypatch.setattr(type(kit.outbox.tenant("test").part(MongoEventLog)), "mark_dropped", deny)
     kit.run_for("2m")
     failed = kit.outbox.store.database["trigger_effects"].find_one({"state": "failed"})
     assert "outbox schema --roles" in failed["last_error"]
@@ -149,8 +151,8 @@ def test_a_repair_restores_the_receipts_and_the_webhook_id(kit, subscriber, agai
 
 def hand_over(kit):
     tenant = kit.outbox.tenant("test")
-    tenant.subscriptions.remove("s")
-    successors = [one for one in tenant.subscriptions.enabled() if one.sub_id == "successor"]
+    tenant.part(MongoSubscriptions).remove("s")
+    successors = [one for one in tenant.part(MongoSubscriptions).enabled() if one.sub_id == "successor"]
     handover = Handover(sub_id="s", token="", successors=successors, cancels=True)
     assert Handovers(kit.outbox.store, kit.outbox.runtime).carry_out(handover)
     return [one["bot_id"] for one in kit.outbox.store.database["trigger_effects"].find({"state": "pending"})]

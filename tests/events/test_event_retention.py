@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import DefinitiveError, Match, TransientError
+from outbox_core.operations.retention.store.events import MongoRetention
 from outbox_core.operations.tasks.query import TaskQuery
 
 pytestmark = pytest.mark.promise("O15", "E63")
@@ -24,7 +25,7 @@ def prune(app, work, mongo_harness):
     work()
 
     def run():
-        app.outbox.store.maintenance.retention.prune_events("default", timedelta(minutes=-1), 10)
+        app.outbox.store.part(MongoRetention).prune_events("default", timedelta(minutes=-1), 10)
         return {event["event_id"] for event in mongo_harness.raw("board_events")}
 
     return run

@@ -11,7 +11,11 @@ from outbox_core.events.following.follower import Follower, Interest
 from outbox_core.events.following.reader import Audience, Reader
 from outbox_core.events.following.unrelayed import UnrelayedCheck
 from outbox_core.events.numbering import number_events
+from outbox_core.events.store.feed import MongoEventFeed
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.local.memory.clock import MemoryClock
+from outbox_core.operations.erasing.store.mongo import MongoTenantData
+from outbox_core.operations.retention.store.events import MongoRetention
 from tests.events.staging import relay_all, stage
 
 pytestmark = pytest.mark.promise("E69")
@@ -48,12 +52,14 @@ def append(harness, *names, tenant="acme", **fields):
 
 
 def numbered(harness, name):
-    return number_events("acme", [new_event(None, type="order", event_id=name)], harness.acme.log.allocate(1))
+    return number_events(
+        "acme", [new_event(None, type="order", event_id=name)], harness.acme.part(MongoEventLog).allocate(1)
+    )
 
 
 def erase_tenant(harness):
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.tenant_data.delete_counters(transaction)
+        harness.acme.part(MongoTenantData).delete_counters(transaction)
         transaction.commit()
 
 
@@ -75,7 +81,7 @@ def test_the_reads_for_one_tenant_return_nothing_of_another(harness):
     for tenant in ("acme", "victim"):
         append(harness, tenant, tenant=tenant)
         stage(harness, "staged", tenant=tenant)
-    feed = harness.store.event_feed
+    feed = harness.store.part(MongoEventFeed)
     assert process.poll() == ["acme"]
     assert list(feed.counters(["acme"])) == list(feed.staged(["acme"], 9).values()) == ["acme"]
     assert list(feed.horizons({"acme": 1})) == list(feed.entries({"acme": range(9)}, None)) == ["acme"]
@@ -89,7 +95,7 @@ def test_events_wait_behind_an_open_transaction_and_the_follower_is_told(harness
     append(harness, "bystander", tenant="other")
     assert process.poll() == ["bystander"]
     assert process.poll(1) == [GAP]
-    harness.acme.log.insert(slow)
+    harness.acme.part(MongoEventLog).insert(slow)
     assert process.poll() == ["slow", "behind"]
 
 
@@ -99,7 +105,7 @@ def test_a_page_delivers_nothing_from_behind_an_open_transaction(harness):
     slow = numbered(harness, "slow")
     append(harness, "behind")
     assert process.poll() == ["first"]
-    harness.acme.log.insert(slow)
+    harness.acme.part(MongoEventLog).insert(slow)
     assert process.poll() == ["slow", "behind"]
 
 
@@ -107,16 +113,16 @@ def test_an_event_that_was_numbered_before_the_block_and_commits_in_it_arrives(h
     slow = numbered(harness, "slow")
     append(harness, "earlier")
     process = Process(harness)
-    harness.acme.log.insert(slow)
+    harness.acme.part(MongoEventLog).insert(slow)
     assert process.poll() == ["slow"]
 
 
 def test_the_number_of_an_aborted_transaction_is_passed_without_a_gap(harness):
     process = Process(harness)
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.log.insert(numbered(harness, "undone"), transaction)
+        harness.acme.part(MongoEventLog).insert(numbered(harness, "undone"), transaction)
         assert process.poll() == []
-    harness.acme.log.fill([1])
+    harness.acme.part(MongoEventLog).fill([1])
     append(harness, "kept")
     assert process.poll() == ["kept"]
 
@@ -124,7 +130,7 @@ def test_the_number_of_an_aborted_transaction_is_passed_without_a_gap(harness):
 def test_abandoned_numbers_expire_together_without_a_worker(harness):
     process = Process(harness)
     for name in ("a", "b"):
-        harness.acme.log.allocate(500)
+        harness.acme.part(MongoEventLog).allocate(500)
         append(harness, name)
     assert process.poll() == []
     assert process.poll(121) == [GAP, "a", GAP, "b"]
@@ -133,9 +139,9 @@ def test_abandoned_numbers_expire_together_without_a_worker(harness):
 def test_pruned_events_are_a_gap(harness):
     process = Process(harness)
     append(harness, "a", "b", "kept")
-    harness.acme.progress.load()
+    harness.acme.part(MongoDrainProgress).load()
     harness.change("trigger_cursors", "acme", seq=2)
-    harness.store.maintenance.retention.prune_events("acme", timedelta(minutes=-1), 10)
+    harness.store.part(MongoRetention).prune_events("acme", timedelta(minutes=-1), 10)
     assert process.poll() + process.poll(1) == [GAP, "kept"]
 
 
@@ -169,7 +175,7 @@ def test_a_server_clock_that_has_stepped_back_only_delays_an_event(harness):
 
 def test_a_follower_is_told_while_its_staged_events_wait_for_a_worker(harness):
     process = Process(harness, "acme")
-    check = UnrelayedCheck(harness.store.event_feed.staged, lambda: process.audience)
+    check = UnrelayedCheck(harness.store.part(MongoEventFeed).staged, lambda: process.audience)
     stage(harness, "a")
     stage(harness, "other", tenant="other")
     check.run()

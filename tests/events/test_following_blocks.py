@@ -9,6 +9,7 @@ import pytest
 from celery import Celery
 
 from outbox_core import InvalidInputError, Match, Outbox, TransientError, install
+from outbox_core.events.store.feed import MongoEventFeed
 from outbox_core.testing import OutboxTest
 from tests.waiting import wait_until
 
@@ -111,7 +112,7 @@ def test_a_follower_is_told_during_an_outage_and_misses_nothing(local, monkeypat
     gap = threading.Event()
     with local.follow_events(Match(), seen.append, on_gap=gap.set):
         with monkeypatch.context() as patch:
-            patch.setattr(local.store.event_feed, "entries", Mock(side_effect=TransientError("down")))
+            patch.setattr(local.store.part(MongoEventFeed), "entries", Mock(side_effect=TransientError("down")))
             local.publish("a")
             assert gap.wait(30)
         wait_until(lambda: seen)

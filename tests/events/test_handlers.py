@@ -19,6 +19,7 @@ from outbox_core.common.limits import MAX_TRACEBACK_CHARS
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.append import append_events
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.handlers import registry
 from outbox_core.observers.consumers import Start
 from outbox_core.observers.poll import observe_lifecycle
@@ -26,6 +27,7 @@ from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.examples import new_event, subscription
+from tests.harness.surroundings import as_observed
 from tests.waiting import wait_until
 
 
@@ -220,12 +222,12 @@ def test_returning_work_that_never_ran_is_not_done(twin, kind, lazy):
 def test_an_observer_that_exits_or_never_runs_fails(harness, caplog, transactional, function, name):
     runtime = harness.runtime()
     board_with_card(harness, runtime).delete_card("c")
-    harness.acme.consumers.register("cache", Start.BEGINNING, "test")
+    as_observed(harness.acme).consumers.register("cache", Start.BEGINNING, "test")
     failing = Observer(consumer_id="cache", function=function, start=Start.BEGINNING, transactional=transactional)
     for _ in range(10):
-        assert observe_lifecycle(harness.acme, runtime, failing).failed == 1
+        assert observe_lifecycle(as_observed(harness.acme), runtime, failing).failed == 1
         harness.advance(timedelta(minutes=20))
-    (letter,) = harness.acme.consumers.letters()
+    (letter,) = as_observed(harness.acme).consumers.letters()
     assert letter.failure_class == name
     assert ", line " in letter.traceback
     assert "private" not in letter.traceback
@@ -257,4 +259,4 @@ def test_callbacks_that_would_never_run_are_refused(lazy):
     ):
         with pytest.raises(ConfigurationError, match=r"asyncio\.run"):
             call()
-    assert outbox.tenant("acme").log.head().last_seq == 0
+    assert outbox.tenant("acme").part(MongoEventLog).head().last_seq == 0

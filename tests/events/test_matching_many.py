@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, rows_of
@@ -39,11 +40,11 @@ def damage(harness: Harness) -> None:
 
 
 def remove(harness: Harness) -> None:
-    harness.acme.subscriptions.remove("b")
+    harness.acme.part(MongoSubscriptions).remove("b")
 
 
 def disable(harness: Harness) -> None:
-    harness.acme.subscriptions.set_enabled("b", enabled=False)
+    harness.acme.part(MongoSubscriptions).set_enabled("b", enabled=False)
 
 
 CHANGES: dict[str, tuple[Callable[[Harness], None], dict[str, str]]] = {
@@ -84,7 +85,7 @@ def test_a_horizon_that_moved_between_two_batches_is_the_one_that_counts(harness
     append(harness.acme, harness.runtime(), "first", type="order")
     drain_whole(harness.acme, harness.runtime())
     append(harness.acme, harness.runtime(), "missed", type="order")
-    harness.acme.subscriptions.set_enabled("a", enabled=False)
+    harness.acme.part(MongoSubscriptions).set_enabled("a", enabled=False)
     enable_subscription(harness.acme, "a")
     append(harness.acme, harness.runtime(), "after", type="order")
     drain_whole(harness.acme, harness.runtime())
@@ -123,7 +124,7 @@ def test_a_subscription_that_cannot_be_read_is_reported_at_each_batch(
 def test_mutating_a_returned_subscription_affects_no_other_reader(harness: Harness) -> None:
     """A bot may change the arguments that it is given."""
     add_subscription(harness.acme, subscription("a", vars={"list": [1]}))
-    rules = harness.acme.subscriptions
+    rules = harness.acme.part(MongoSubscriptions)
     assert rules.enabled()[0].vars == {"list": [1]}
     for _ in range(2):
         read = rules.get(["a"])["a"]
@@ -138,9 +139,11 @@ def test_mutating_a_returned_subscription_affects_no_other_reader(harness: Harne
 def test_each_of_many_events_matches_its_own_among_very_many_subscriptions(harness: Harness) -> None:
     """More rules than share one part of the index, and a few that ask for nothing."""
     for number in range(1_100):
-        harness.acme.subscriptions.add(subscription(f"s{number:04d}", types=(f"t{number}",), labels=("gift",)))
+        harness.acme.part(MongoSubscriptions).add(
+            subscription(f"s{number:04d}", types=(f"t{number}",), labels=("gift",))
+        )
     for sub_id in ("all", "zz"):
-        harness.acme.subscriptions.add(subscription(sub_id))
+        harness.acme.part(MongoSubscriptions).add(subscription(sub_id))
     numbers = (0, 1, 1_021, 1_022, 1_023, 1_024, 1_099)
     for number in numbers:
         append(harness.acme, harness.runtime(), f"e{number}", type=f"t{number}", labels=("Gift",))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key, projection_key
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import InvalidInputError
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.boards.projectors import Projection
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
 
@@ -31,19 +32,19 @@ if TYPE_CHECKING:
 LEASE = timedelta(seconds=60)
 
 
-def put_card(store: TenantStore, *labels: str, card_id: str = "c1", **fields: Any) -> Card:
+def put_card(store: Tenant, *labels: str, card_id: str = "c1", **fields: Any) -> Card:
     """Write a card's labels as they are now, whatever it was."""
     with store.transactions.begin() as transaction:
         found = [card for card in [_card(store, card_id)] if card is not None]
         version = found[0].version if found else 0
         card = Card(tenant_id=store.tenant_id, card_id=card_id, labels=labels, version=version, **fields)
-        stored = store.cards.put(card, transaction)
+        stored = store.part(MongoCards).put(card, transaction)
         transaction.commit()
     return stored
 
 
-def _card(store: TenantStore, card_id: str) -> Card | None:
-    return store.cards.get(card_id) if store.cards.standing([card_id]) else None
+def _card(store: Tenant, card_id: str) -> Card | None:
+    return store.part(MongoCards).get(card_id) if store.part(MongoCards).standing([card_id]) else None
 
 
 def one_shot(tenant: str = ACME, sub_id: str = "once", label: str = "go", **more: Any) -> Subscription:
@@ -51,7 +52,7 @@ def one_shot(tenant: str = ACME, sub_id: str = "once", label: str = "go", **more
     return subscription(sub_id, tenant=tenant, **terms)
 
 
-def armed(harness: Harness, store: TenantStore, *labels: str, event_id: str = "a") -> None:
+def armed(harness: Harness, store: Tenant, *labels: str, event_id: str = "a") -> None:
     """Put the labels on the card and append the event that says so, materialized."""
     put_card(store, *labels)
     append(store, harness.runtime(), event_id, source="board", subject="c1", labels=labels, action="labeled")
@@ -75,7 +76,7 @@ def test_a_label_is_spent_once_and_unrelated_ones_stay(harness: Harness) -> None
     run_whole(store, harness.runtime({"bot": counting(runs)}))
     row = harness.row(join_key(ACME, "a", "once"))
     assert (row["state"], row["outcome"], row["consume_marked"], sum(runs.values())) == ("done", "delivered", True, 1)
-    assert store.cards.get("c1").labels == ("keep",)
+    assert store.part(MongoCards).get("c1").labels == ("keep",)
 
 
 @pytest.mark.promise("E36")
@@ -88,7 +89,7 @@ def test_a_one_shot_label_is_case_folded_as_in_matching_in_every_script(
     armed(harness, harness.acme, stored, "другое")
     run_whole(harness.acme, harness.runtime({"bot": counting(runs)}))
     assert sum(runs.values()) == 1
-    assert harness.acme.cards.get("c1").labels == ("другое",)
+    assert harness.acme.part(MongoCards).get("c1").labels == ("другое",)
 
 
 @pytest.mark.promise("E36")
@@ -115,7 +116,7 @@ def test_a_failed_launch_is_retried_without_consuming_again(harness: Harness) ->
     add_subscription(store, one_shot())
     armed(harness, store, "go")
     run_whole(store, runtime)
-    assert store.cards.get("c1").labels == ()
+    assert store.part(MongoCards).get("c1").labels == ()
     harness.advance(timedelta(seconds=30))
     run_whole(store, runtime)
     row = harness.row(join_key(ACME, "a", "once"))
@@ -140,7 +141,7 @@ def test_a_label_that_comes_back_while_its_first_launch_retries_launches_both(ha
     armed(harness, store, "go", event_id="b")
     run_whole(store, runtime)
     assert (runs[first], runs[second]) == (1, 1)
-    assert store.cards.get("c1").labels == ()
+    assert store.part(MongoCards).get("c1").labels == ()
     harness.advance(timedelta(seconds=30))
     run_whole(store, runtime)
     assert (runs[first], runs[second]) == (2, 1)
@@ -173,7 +174,7 @@ def test_a_worker_that_stalled_before_its_consume_changes_nothing_when_it_wakes(
     a.transactions.begin = stall_then_begin
     run_slice(a, harness.runtime({"bot": counting(runs)}, worker="stalled"))
     assert stalled
-    assert store.cards.get("c1").labels == ("go",)
+    assert store.part(MongoCards).get("c1").labels == ("go",)
     assert runs == {join_key(ACME, "a", "once"): 1}
     append(store, runtime, "b", source="board", subject="c1", labels=("go",))
     drain_whole(store, runtime)
@@ -235,7 +236,7 @@ def test_a_label_is_not_spent_where_nothing_can_launch(harness: Harness, unable:
     run_whole(store, harness.runtime({} if unable == "bot" else {"bot": counting(Counter())}))
     row = harness.row(join_key(ACME, "a", "once"))
     assert (row["state"], row.get("outcome")) == (("pending", None) if unable == "bot" else ("done", "card_gone"))
-    assert store.cards.get("c1").labels == ("go",)
+    assert store.part(MongoCards).get("c1").labels == ("go",)
 
 
 @pytest.mark.parametrize(
@@ -263,7 +264,7 @@ def test_a_promotion_stamps_its_card_once_and_a_repeat_for_the_same_bot_changes_
     append(store, runtime, "a", "b", source="board", subject="c1")
     drain_whole(store, runtime)
     run_whole(store, runtime)
-    card = store.cards.get("c1")
+    card = store.part(MongoCards).get("c1")
     assert (card.bot, dict(card.bot_args), card.version) == ("bot", {"a": 1}, 2)
     assert {row["outcome"] for row in harness.raw("trigger_effects")} == {"promoted"}
     assert harness.raw("runs") == []
@@ -283,12 +284,12 @@ def test_a_promotion_of_a_card_that_is_gone_meanwhile_is_dropped(harness: Harnes
 # --- projections ---
 
 
-def bind(store: TenantStore, binding: Binding | None = None, board_id: str = "b1") -> None:
-    known = [board.version for board in store.boards.all() if board.board_id == board_id]
+def bind(store: Tenant, binding: Binding | None = None, board_id: str = "b1") -> None:
+    known = [board.version for board in store.part(MongoBoards).all() if board.board_id == board_id]
     with store.transactions.begin() as transaction:
         version = known[0] if known else 0
         board = Board(tenant_id=store.tenant_id, board_id=board_id, binding=binding, version=version)
-        store.boards.put(board, transaction)
+        store.part(MongoBoards).put(board, transaction)
         transaction.commit()
 
 

@@ -11,10 +11,12 @@ from pymongo.collection import Collection
 from outbox_core import ConfigurationError, DefinitiveError, Outbox
 from outbox_core.engine.run.pruning import Pass, prune_tenants
 from outbox_core.events.append import append_events
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.operations.audit import audit_tenant
 from outbox_core.operations.explain import explain
 from outbox_core.operations.retention.store.events import EventRetention
 from outbox_core.settings import Settings, load_settings
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.engine.world import World, first_letter
 from tests.harness.examples import new_event
 from tests.harness.faults import Death, with_calls
@@ -44,7 +46,7 @@ def test_only_old_drained_events_that_nothing_needs_are_pruned(world):
     world.harness.change("trigger_effects", "acme|paused|s", state="paused")
     world.work()
     append_events(world.harness.other, world.runtime, [new_event("undrained")])
-    world.harness.other.progress.load()
+    world.harness.other.part(MongoDrainProgress).load()
     world.harness.advance(2 * DAY)
     world.append("young")
     assert prune(world) == ["dead", "dependent", "paused", "retry", "young", "undrained"]
@@ -66,7 +68,7 @@ def test_a_dead_event_stays_and_a_tombstone_waits_for_a_later_old_event(world):
     store = world.harness.acme
     append_events(store, world.runtime, [new_event("broken")])
     world.harness.change("board_events", "acme|broken", type=17)
-    store.log.fill(store.log.allocate(5).seqs)
+    store.part(MongoEventLog).fill(store.part(MongoEventLog).allocate(5).seqs)
     world.append("")
     world.harness.advance(2 * DAY)
     assert len(prune(world)) == 6
@@ -82,7 +84,7 @@ def test_unused_versions_are_pruned_despite_a_crash_and_stored_again_when_reused
     def edit(delay, event_id):
         world.harness.advance(1.5 * DAY)
         world.work()
-        world.harness.acme.subscriptions.update("s", lambda one: replace(one, delay=delay))
+        world.harness.acme.part(MongoSubscriptions).update("s", lambda one: replace(one, delay=delay))
         world.append(event_id, delay=delay)
 
     def delete(collection, *args, original=Collection.delete_many, **options):
@@ -110,7 +112,9 @@ def test_pruning_during_an_audit_is_no_finding(world):
     world.harness.advance(2 * DAY)
     store = world.harness.acme
     overtaken = with_calls(
-        store, "log", read_after=lambda *args, **more: prune(world) or store.log.read_after(*args, **more)
+        store,
+        "log",
+        read_after=lambda *args, **more: prune(world) or store.part(MongoEventLog).read_after(*args, **more),
     )
     assert audit_tenant(overtaken, world.runtime).consistent
 

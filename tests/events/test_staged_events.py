@@ -11,6 +11,8 @@ from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
 from outbox_core.events.staged_events import relay_tenant, staging_calls
+from outbox_core.events.store.log import MongoEventLog
+from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.tasks.sending.staged_calls import relay_staged, unblock_and_relay
@@ -25,8 +27,12 @@ def test_events_are_numbered_in_order_and_leave_no_content_behind(harness):
     stage(harness, "c")
     assert log_of(harness) == []
     relay_all(harness)
-    assert [(one.seq, one.event_id) for one in harness.acme.log.read_after(0, 9)] == [(1, "a"), (2, "b"), (3, "c")]
-    assert harness.acme.log.get(["a"])["a"].data == {"card": "4111"}
+    assert [(one.seq, one.event_id) for one in harness.acme.part(MongoEventLog).read_after(0, 9)] == [
+        (1, "a"),
+        (2, "b"),
+        (3, "c"),
+    ]
+    assert harness.acme.part(MongoEventLog).get(["a"])["a"].data == {"card": "4111"}
     rows = harness.raw("trigger_effects")
     assert {(row["state"], row["message"], row.get("key_changed")) for row in rows} == {("done", "", None)}
     assert all(row["expires_at"] < harness.now() + timedelta(minutes=2) for row in rows)
@@ -36,12 +42,14 @@ def test_an_event_keeps_the_time_at_which_it_was_published(harness):
     stage(harness, "a")
     harness.advance(timedelta(hours=1))
     relay_all(harness)
-    assert harness.acme.log.get(["a"])["a"].recorded_at < harness.now() - timedelta(minutes=59)
+    assert harness.acme.part(MongoEventLog).get(["a"])["a"].recorded_at < harness.now() - timedelta(minutes=59)
 
 
 def test_an_open_transaction_holds_up_no_other_event(harness):
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.staged.add(staging_calls("acme", harness.runtime(), [named(harness, "slow")]), transaction)
+        harness.acme.part(MongoStagedEvents).add(
+            staging_calls("acme", harness.runtime(), [named(harness, "slow")]), transaction
+        )
         stage(harness, "slow", "quick")  # A repeated request has the same id.
         relay_all(harness)
         assert append_events(harness.acme, harness.runtime(), [named(harness, "direct")])[0].seq == 3
@@ -92,7 +100,7 @@ def test_a_repeated_id_is_stored_once_and_stops_no_other_tenant(harness, caplog)
     assert log_of(harness, "bolt") == ["x"]
     relay_all(harness)
     assert log_of(harness) == ["a", "b", "c"]
-    assert harness.acme.log.head().last_seq == len(harness.acme.log.read_after(0, 99))
+    assert harness.acme.part(MongoEventLog).head().last_seq == len(harness.acme.part(MongoEventLog).read_after(0, 99))
     assert "event_id 'a' was reused with different content" in caplog.text
 
 
@@ -159,12 +167,12 @@ def test_a_move_that_fails_at_any_call_stores_each_event_once(harness, error):
         stage(harness, "c", tenant=tenant)
         relay_all(harness, StagedKey(tenant))
         assert log_of(harness, tenant) == ["a", "b", "c"]
-        assert not harness.store.tenant(tenant).staged.exist()
+        assert not harness.store.tenant(tenant).part(MongoStagedEvents).exist()
 
 
 def drained_to_the_end(harness, tenant):
     store = harness.store.tenant(tenant)
-    return drain_tenant(store, harness.runtime()).reached_seq == store.log.head().last_seq
+    return drain_tenant(store, harness.runtime()).reached_seq == store.part(MongoEventLog).head().last_seq
 
 
 def test_a_move_that_dies_at_any_call_leaves_no_gap_to_wait_for(harness):
@@ -177,7 +185,7 @@ def test_a_move_that_dies_at_any_call_leaves_no_gap_to_wait_for(harness):
 def test_a_move_whose_numbers_a_drain_has_tombstoned_starts_again(harness):
     def overtake():
         store = harness.store.tenant("acme")
-        store.log.fill(store.log.allocate(1).seqs)
+        store.part(MongoEventLog).fill(store.part(MongoEventLog).allocate(1).seqs)
         assert drained_to_the_end(harness, "acme")
 
     stage(harness, "a", "b")
@@ -193,7 +201,7 @@ def test_two_moves_keep_the_order_wherever_one_overtakes_the_other(harness):
         relay_all(harness, StagedKey(tenant))
 
     for tenant in struck_moves(harness, None, overtake):
-        log = harness.store.tenant(tenant).log
+        log = harness.store.tenant(tenant).part(MongoEventLog)
         assert log_of(harness, tenant) == ["a", "b", "c"]
         assert log.head().last_seq == len(log.read_after(0, 99))
 

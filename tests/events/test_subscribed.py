@@ -9,6 +9,7 @@ from pydantic import BaseModel
 from outbox_core import Batch, InvalidInputError, Match
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 pytestmark = pytest.mark.promise("E55")
 
@@ -139,7 +140,7 @@ def test_a_pause_holds_the_waiting_tasks_but_not_direct_calls(kit, subscribed, s
     kit.outbox.pause_tasks("other", **OPERATOR)
     assert kit.outbox.resume_tasks("other", **OPERATOR).rows == 0
     assert seen[1:] == [0]
-    effects = kit.outbox.tenant("test").effects
+    effects = kit.outbox.tenant("test").part(MongoAdministeredEffects)
     first = effects.page("paused", sub_id="mail", limit=1)
     assert len(effects.page("paused", sub_id="mail", after=first.next_after).rows) == 1
     assert kit.outbox.resume_subscription("test", "mail", **OPERATOR).rows == 2
@@ -237,7 +238,7 @@ def test_events_keep_their_order_before_any_worker_has_had_the_task(kit):
     for _ in range(3):
         kit.publish("booked")
     kit.outbox.drain_tenant("test")
-    assert len(kit.outbox.tenant("test").effects.page("blocked").rows) == 2
+    assert len(kit.outbox.tenant("test").part(MongoAdministeredEffects).page("blocked").rows) == 2
 
 
 def test_a_paused_subscription_keeps_its_place_in_a_shared_key_and_runs_with_its_new_vars(app, kit, subscribed, seen):

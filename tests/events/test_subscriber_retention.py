@@ -7,7 +7,6 @@ import bson
 import pytest
 
 from outbox_core import Match, TransientError
-from outbox_core.engine.store.store import driver_database
 from outbox_core.engine.workflows.ending import WRITE_RESULT
 from outbox_core.operations.retention import runs as run_retention
 from outbox_core.operations.retention.runs import review_runs
@@ -32,7 +31,7 @@ class Shop:
         self.app = app
         self.kit = kit
         self.outbox = app.outbox
-        self.database = driver_database(app.outbox.store)
+        self.database = app.outbox.store.database
         self.calls = []
 
     def publish(self, count=1, function=None, keep_for="1h", **options):

@@ -10,6 +10,8 @@ from outbox_core import Batch, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.cli import outbox as commands
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.store.audit import MongoAuditLog
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.events.backfilling import by_subject, publish
 
 pytestmark = pytest.mark.promise("E67", "E68")
@@ -27,7 +29,7 @@ def test_a_new_task_gets_every_tenants_history_once(kit, add_task, seen):
     kit.drain_and_run_all()
     assert kit.backfill("index").given == 0
     assert sorted(seen) == [1, 2, 3, 4]
-    (record,) = kit.outbox.tenant("acme").audit.rows()
+    (record,) = kit.outbox.tenant("acme").part(MongoAuditLog).rows()
     assert (record.code, record.subject, record.by, record.why) == (
         "subscription:backfilled",
         "index",
@@ -170,10 +172,10 @@ def test_bad_input_changes_nothing(kit, add_task, sub_id, options, message):
     add_task()
     kit.subscribe("once", "index", args_var="event", sources=["board"], labels=["go"], consume_labels=["go"])
     kit.subscribe("off", "index", args_var="event")
-    kit.outbox.tenant("test").subscriptions.set_enabled("off", enabled=False)
+    kit.outbox.tenant("test").part(MongoSubscriptions).set_enabled("off", enabled=False)
     with pytest.raises((InvalidInputError, SubscriptionNotFoundError), match=message):
         kit.backfill(sub_id, **options)
-    assert kit.effects() == kit.outbox.tenant("test").audit.rows() == []
+    assert kit.effects() == kit.outbox.tenant("test").part(MongoAuditLog).rows() == []
 
 
 def test_the_command_needs_a_reason_and_a_confirmation(named_outbox):

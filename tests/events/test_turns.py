@@ -11,6 +11,7 @@ import pytest
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
 from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
@@ -192,7 +193,7 @@ def test_a_delayed_turn_reads_the_subscription_again(harness: Harness) -> None:
     append(store, runtime, "a")
 
     def slow() -> None:
-        store.subscriptions.set_enabled("s", enabled=False)
+        store.part(MongoSubscriptions).set_enabled("s", enabled=False)
         harness.advance(runtime.limits.slice_time)
 
     held_up = FaultyStore(harness.store, Fault("progress.commit", When.AFTER, error=None, then=slow))

@@ -8,6 +8,7 @@ from outbox_core import AskRefusedError, DefinitiveError, DurableTask, Limit, Ma
 from outbox_core.engine.model.workers import WorkerReport
 from tests.flower.documents import OPERATOR, booking
 from tests.harness.lifecycle import begun, tell_many
+from tests.harness.surroundings import as_observed
 
 
 def echo(text):
@@ -80,7 +81,9 @@ class Everything:
         outbox.schedule(self.tenant, self.name, cron="0 0 1 1 *", type=self.name)
         outbox.schedule_task(self.name, self.echo.s(self.word), every=3_600, tenant=self.tenant)
         store = outbox.tenant("acme")
-        store.consumers.dead_letter(begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class=self.name)
+        as_observed(store).consumers.dead_letter(
+            begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class=self.name
+        )
 
     def _calls(self):
         word = self.word

@@ -4,6 +4,7 @@ import html
 import re
 
 from outbox_core.engine.model.effect import NewTask
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.events import query
 from tests.flower.pages import BASIC, form_of, loaded, submit
 from tests.operations.rows import WAITING, stage
@@ -31,7 +32,7 @@ def test_an_erasure_warns_about_the_tasks_that_still_have_the_data(app, flower):
 
 
 def test_an_unused_number_has_a_page(app, flower):
-    log = app.outbox.tenant("acme").log
+    log = app.outbox.tenant("acme").part(MongoEventLog)
     log.fill(log.allocate(1).seqs)
     assert "Event 1" in loaded(flower(), "/outbox/event?tenant=acme&seq=1")
 

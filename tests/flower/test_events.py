@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
+from outbox_core.engine.store.audit import MongoAuditLog
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
 from tests.flower.browsing import CHROMIUM, confirm, row
 from tests.flower.workers_browser import click, look, pytestmark  # noqa: F401 - pytest uses them
@@ -69,7 +70,9 @@ def test_an_operator_finds_follows_and_erases_events(page, stack):
     expect(row(page, "Events", "(erased)")).to_have_count(2)
     wait_until(lambda: "activity" in holding(outbox, "max@"), 30)
     assert holding(outbox, "zoe@") == set()
-    assert [(record.code, record.by) for record in outbox.tenant("acme").audit.rows()] == [("events:erased", "ann")]
+    assert [(record.code, record.by) for record in outbox.tenant("acme").part(MongoAuditLog).rows()] == [
+        ("events:erased", "ann")
+    ]
 
     click(page, "mail-for-joined-1")
     expect(row(page, "Causes", "member.joined")).to_contain_text("max@example.com")

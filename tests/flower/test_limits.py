@@ -5,6 +5,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from outbox_core import Limit
 from outbox_core.dev.servers import port_is_open
+from outbox_core.engine.store.audit import MongoAuditLog
 from tests.flower.browsing import CHROMIUM, confirm, look, row
 from tests.flower.pages import MARKUP
 from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
@@ -56,7 +57,7 @@ def test_an_operator_releases_changes_holds_and_resets_a_limit(deploy):  # noqa:
         expect(page.get_by_text("'fast' is not a rate")).to_be_visible()
     wait_until(lambda: len(ledger(shop, "end")) == 3)
     assert outbox.limit("customers").state == "active"
-    assert [one.by for one in outbox.tenant("default").audit.rows(subject="customers")] == ["ann"] * 4
+    assert [one.by for one in outbox.tenant("default").part(MongoAuditLog).rows(subject="customers")] == ["ann"] * 4
 
 
 KEYED = """

@@ -6,6 +6,7 @@ import re
 
 from playwright.sync_api import expect
 
+from outbox_core.engine.store.audit import MongoAuditLog
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
 from tests.flower.browsing import confirm, row
 from tests.flower.workers_browser import click, look, page, pytestmark  # noqa: F401 - pytest uses them
@@ -67,4 +68,4 @@ def test_an_operator_follows_and_changes_one_tenants_work(page, stack):
     for step in (follow_an_event, run_a_task_again, change_selected_rows):
         step(page)
         expect(page.get_by_label("Tenant filter")).to_have_value("acme")
-    assert [len(stack.outbox.tenant(one).audit.rows()) for one in ("acme", "globex")] == [7, 0]
+    assert [len(stack.outbox.tenant(one).part(MongoAuditLog).rows()) for one in ("acme", "globex")] == [7, 0]

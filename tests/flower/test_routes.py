@@ -15,6 +15,7 @@ from outbox_core import install
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.settings import Settings
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.flower.pages import (
     BASIC,
     LISTS,
@@ -30,6 +31,7 @@ from tests.flower.pages import (
     submit,
 )
 from tests.harness.lifecycle import begun, tell_many
+from tests.harness.surroundings import as_observed
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
@@ -64,7 +66,9 @@ def test_every_page_renders_when_empty_and_flower_links_to_the_tab(flower):
 def test_every_link_keeps_the_prefix_and_every_value_is_redacted_text(flower, app, fail, mongo_harness):
     fail("acme")
     store, message = mongo_harness.acme, '{"args": ["hunter2"], "argsrepr": "hidden", "kwargs": {"odd": "\\ud800"}}'
-    store.consumers.dead_letter(begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError")
+    as_observed(store).consumers.dead_letter(
+        begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError"
+    )
     app.outbox.enqueue(NewTask(tenant_id="acme", task_id="t", bot_id="task", message=message))
     app.outbox.pause_subscription("acme", "s", by=MARKUP, why=MARKUP)
     client, waiting, seen = flower(url_prefix="ops/flower", **BASIC), {"/ops/flower/outbox"}, {}
@@ -168,7 +172,7 @@ def test_a_bulk_action_covers_only_what_was_previewed(flower, fail, mongo_harnes
     for invalid in ({"why": ""}, {"until": ""}, {"rate": "0"}):
         assert post(client, form | invalid).status_code == 400
     assert (form["total"], f"3 {done}." in submit(client, form)) == ("3", True)
-    assert [one.effects.counts() for one in (mongo_harness.acme, mongo_harness.other)] == [
+    assert [one.part(MongoAdministeredEffects).counts() for one in (mongo_harness.acme, mongo_harness.other)] == [
         {state: 3, "failed": 1},
         {"failed": 1},
     ]
@@ -182,7 +186,7 @@ def test_a_bulk_action_shows_progress_and_can_be_stopped(flower, fail, mongo_har
     wait_until(lambda: re.search(r"[1-9] of 60", client.get(progress).text))
     client.post(progress, data={"_xsrf": TOKEN})
     assert "Stopped: " in loaded(client, progress)
-    assert mongo_harness.acme.effects.counts().keys() == {"pending", "failed"}
+    assert mongo_harness.acme.part(MongoAdministeredEffects).counts().keys() == {"pending", "failed"}
 
 
 def test_a_form_acts_once_also_in_another_flower_unless_it_is_changed(flower, app, monkeypatch):

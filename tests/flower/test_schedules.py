@@ -4,6 +4,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from outbox_core.dev.servers import port_is_open
+from outbox_core.engine.store.audit import MongoAuditLog
 from tests.flower.browsing import CHROMIUM, confirm, look, row
 from tests.flower.pages import MARKUP
 from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
@@ -44,5 +45,5 @@ def test_an_operator_finds_a_failing_schedule_and_pauses_runs_and_resumes_it(dep
             page.get_by_role("link", name=action, exact=True).click()
             confirm(page, said)
     wait_until(lambda: any(one.is_manual for one in outbox.task_schedule("sum-7").occurrences))
-    assert [one.by for one in outbox.tenant("acme").audit.rows(subject="sum-7")] == ["ann"] * 3
+    assert [one.by for one in outbox.tenant("acme").part(MongoAuditLog).rows(subject="sum-7")] == ["ann"] * 3
     worker.stop()  # If it were killed while firing, its transaction would delay dropping the database for a minute.

@@ -8,6 +8,7 @@ import pytest
 from outbox_core import DurableTask
 from tests.flower.pages import BASIC, LISTS, form_of, links, loaded, submit
 from tests.harness.lifecycle import begun, tell_many
+from tests.harness.surroundings import as_observed
 
 
 def text_of(client, path):
@@ -66,7 +67,9 @@ def test_a_workflow_shows_when_its_wait_began(app, kit, flower, timeout):
 def test_the_second_view_of_errors_leaves_out_the_work_of_the_first(app, flower, fail, mongo_harness):
     fail("acme")
     store = mongo_harness.acme
-    store.consumers.dead_letter(begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError")
+    as_observed(store).consumers.dead_letter(
+        begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError"
+    )
     client = flower(**BASIC)
     page = loaded(client, links(loaded(client, "/outbox/errors"), "Events and consumers")[0])
     assert "KeyError" in page

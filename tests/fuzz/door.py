@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import SecretStr
 
 from outbox_core.errors import OutboxError
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.outbox import Outbox
 from outbox_core.schema.steps import STEPS
 from outbox_core.settings import Settings
@@ -45,7 +46,10 @@ class Door:
         self.outbox = Outbox(settings, stopping=lambda: False)
         self.outbox._resources.swap(
             ProcessResources(
-                harness.store, self.runtime, StoredMeters(lambda: harness.store.metrics, harness.clock), lambda: None
+                harness.store,
+                self.runtime,
+                StoredMeters(lambda: harness.store.part(MongoMetricsStore), harness.clock),
+                lambda: None,
             )
         )
         for store in (harness.acme, harness.other):

@@ -15,15 +15,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pymongo.errors import WriteError
 
+from outbox_core.boards.store.boards import MongoBoards
 from outbox_core.engine.model.chunks import Chunk
 from outbox_core.engine.model.effect import NewTask, Unique
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.model.states import State
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.telemetry.meters import Alarm, Failure, Raised
 from outbox_core.engine.telemetry.task_runs import By, Runs, Series
 from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.errors import OutboxError
+from outbox_core.events.store.log import MongoEventLog
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.observers.consumers import Start
 from outbox_core.observers.observers import Observer
 from outbox_core.observers.poll import observe_lifecycle
@@ -31,7 +35,12 @@ from outbox_core.observers.ticks import prune_lifecycle
 from outbox_core.operations.explain import explain
 from outbox_core.operations.listing import list_effects
 from outbox_core.operations.metrics.prometheus import exported
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.output.model import End, Page, Position
+from outbox_core.tasks.output.store.pages import MongoOutput
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.results import MongoResults
 from tests.engine.world import use_limiter
 from tests.fuzz.door import COLLECTIONS, Door
 from tests.fuzz.hostile import damaged, require_one_clear_line, servers_values
@@ -39,6 +48,7 @@ from tests.fuzz.profile import inputs, tried
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import said
 from tests.harness.on_mongo import MongoHarness
+from tests.harness.surroundings import as_observed
 from tests.harness.workers import report
 from tests.simulation.observing import delete, put_cards
 from tests.simulation.play import append
@@ -103,20 +113,22 @@ class World:
         for tenant in (ACME, OTHER):
             store = harness.store.tenant(tenant)
             put_cards(store, "parked", "gone")
-            store.consumers.register("cache", Start.BEGINNING, "")
+            as_observed(store).consumers.register("cache", Start.BEGINNING, "")
             delete(store, self.runtime, "parked", "gone")
-            lease = store.consumers.lease("cache", "worker", timedelta(seconds=15))
+            lease = as_observed(store).consumers.lease("cache", "worker", timedelta(seconds=15))
             assert lease is not None
-            (entry,) = store.stream.read_after(0, 1).entries
-            assert store.consumers.dead_letter(lease, entry, read=None, attempts=10, failure_class="ValueError")
-            assert store.consumers.release(lease, idle=False, delay=timedelta(0))
+            (entry,) = as_observed(store).stream.read_after(0, 1).entries
+            assert as_observed(store).consumers.dead_letter(
+                lease, entry, read=None, attempts=10, failure_class="ValueError"
+            )
+            assert as_observed(store).consumers.release(lease, idle=False, delay=timedelta(0))
         for bot_id in ("idle", "resting"):
-            harness.store.pauses.pause(Scope(PauseKind.BOT, ACME, bot_id), said())
-        harness.store.pauses.resume(Scope(PauseKind.BOT, ACME, "resting"), said())
-        harness.store.metrics.add({("settled", "done"): 3.0, ("fenced_out", ""): 1.0})
-        harness.store.metrics.raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
-        harness.store.metrics.add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
-        harness.store.metrics.add_runs({Series(By.NAME, "task"): Runs(succeeded=1)})
+            harness.store.part(MongoPauses).pause(Scope(PauseKind.BOT, ACME, bot_id), said())
+        harness.store.part(MongoPauses).resume(Scope(PauseKind.BOT, ACME, "resting"), said())
+        harness.store.part(MongoMetricsStore).add({("settled", "done"): 3.0, ("fenced_out", ""): 1.0})
+        harness.store.part(MongoMetricsStore).raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
+        harness.store.part(MongoMetricsStore).add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
+        harness.store.part(MongoMetricsStore).add_runs({Series(By.NAME, "task"): Runs(succeeded=1)})
         harness.store.maintenance.remember_revoked(["task"])
         harness.acme.effects.mark_shutdown("stopped-worker")
         use_limiter(harness.store, "bot")
@@ -127,8 +139,10 @@ class World:
         harness.acme.effects.enqueue([stored_call("member", chord_write=chord)])
         self.outbox.enqueue(stored_call("unique", unique=Unique(key="key")))
         harness.acme.effects.store_chunks([Chunk(f"{ACME}|chunk", "{}")])
-        harness.store.output.insert([Page(Position(f"{ACME}|#task|holder|0", 1), End(2), "holder", "run", [])])
-        harness.store.results.put("result", "{}", None)
+        harness.store.part(MongoOutput).insert(
+            [Page(Position(f"{ACME}|#task|holder|0", 1), End(2), "holder", "run", [])]
+        )
+        harness.store.part(MongoResults).put("result", "{}", None)
         harness.store.workers.record(report())
         self.outbox.schedule(ACME, "yearly", "@yearly")
         self.tick()
@@ -142,8 +156,8 @@ class World:
         self.outbox.sweep_tick()
         for tenant in (ACME, OTHER):
             with self.told(spare=tenant == ACME):
-                observe_lifecycle(self.harness.store.tenant(tenant), self.runtime, self.observer)
-        prune_lifecycle(self.harness.store, self.runtime)
+                observe_lifecycle(as_observed(self.harness.store.tenant(tenant)), self.runtime, self.observer)
+        prune_lifecycle(as_observed(self.harness.store), self.runtime)
         for kind, tenant, _ in list(self.harness.hints.sent):
             with self.told(spare=tenant == ACME):
                 if kind == "turn" and self.outbox.drain_tenant(tenant) is None:
@@ -172,26 +186,26 @@ class World:
             lambda: boards.board("b"),
             lambda: boards.card("c"),
             lambda: boards.cards("b"),
-            store.boards.all,
-            store.subscriptions.all,
-            store.subscriptions.enabled,
-            lambda: store.subscriptions.get(["all"]),
+            store.part(MongoBoards).all,
+            store.part(MongoSubscriptions).all,
+            store.part(MongoSubscriptions).enabled,
+            lambda: store.part(MongoSubscriptions).get(["all"]),
             lambda: self.outbox.subscribe(ACME, "another", "bot", types=["never"]),
             lambda: boards.delete_card("c"),
             lambda: boards.restore_card("c"),
-            store.consumers.all,
+            as_observed(store).consumers.all,
             lambda: self.outbox.consumers(ACME).state(),
-            store.consumers.letters,
-            store.audit.rows,
-            lambda: store.consumers.set_paused(["nobody"], said(), paused=True),
-            store.effects.counts,
-            store.effects.list,
-            *(lambda one=state: store.effects.page(one) for state in State),
+            as_observed(store).consumers.letters,
+            store.part(MongoAuditLog).rows,
+            lambda: as_observed(store).consumers.set_paused(["nobody"], said(), paused=True),
+            store.part(MongoAdministeredEffects).counts,
+            store.part(MongoAdministeredEffects).list,
+            *(lambda one=state: store.part(MongoAdministeredEffects).page(one) for state in State),
             *(lambda one=state: list_effects(store, state=one) for state in (None, "done")),
-            lambda: store.effects.history_of(["first", "third"]),
-            lambda: store.effects.rows([f"{ACME}|first|all"]),
-            lambda: store.log.read_before(99, 9),
-            lambda: store.log.of_card("c"),
+            lambda: store.part(MongoAdministeredEffects).history_of(["first", "third"]),
+            lambda: store.part(MongoAdministeredEffects).rows([f"{ACME}|first|all"]),
+            lambda: store.part(MongoEventLog).read_before(99, 9),
+            lambda: store.part(MongoEventLog).of_card("c"),
             self.outbox.overview,
             self.outbox.activity,
             self.outbox.task_summary,
@@ -203,11 +217,11 @@ class World:
             lambda: store.effects.chord("chord"),
             lambda: store.effects.chord_checks([(store.tenant_id, "chord")]),
             lambda: self.outbox.enqueue(stored_call("another", unique=Unique(key="key"))),
-            lambda: self.harness.store.results.values(["result"]),
-            lambda: self.harness.store.results.put("result", "[]", None),
+            lambda: self.harness.store.part(MongoResults).values(["result"]),
+            lambda: self.harness.store.part(MongoResults).put("result", "[]", None),
             lambda: self.harness.store.workers.record(report()),
             lambda: exported(self.outbox, 20),
-            lambda: self.harness.store.metrics.add({("settled", "done"): 1.0}),
+            lambda: self.harness.store.part(MongoMetricsStore).add({("settled", "done"): 1.0}),
             *(
                 lambda one=asked: explain(store, self.harness.limits, [], **one)
                 for asked in (
@@ -217,10 +231,10 @@ class World:
                     *({"effect": f"{ACME}|{event}|all"} for event in ("first", "third")),
                 )
             ),
-            store.effects.next_due,
+            store.part(MongoAdministeredEffects).next_due,
             lambda: self.outbox.audit(ACME),
             lambda: self.outbox.repair(ACME, by="ann", why="damaged"),
-            lambda: store.log.get(["first", "third"]),
+            lambda: store.part(MongoEventLog).get(["first", "third"]),
             lambda: self.outbox.ingest_github(
                 ACME, {"X-GitHub-Event": "ping", "X-GitHub-Delivery": "d"}, b"{}", verified=True
             ),
@@ -261,8 +275,10 @@ class World:
         delete(store, self.runtime, card_id)
         for _ in range(MOST_LOOKS):
             self.tick()
-            found = store.consumers.look("cache").consumer
-            if (tenant, card_id) in self.seen or (found is not None and found.cursor == store.stream.head()):
+            found = as_observed(store).consumers.look("cache").consumer
+            if (tenant, card_id) in self.seen or (
+                found is not None and found.cursor == as_observed(store).stream.head()
+            ):
                 return True
             self.harness.advance(timedelta(minutes=16))
         return False

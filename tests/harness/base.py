@@ -23,9 +23,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Bot
 
 ACME, OTHER = "acme", "other"
@@ -44,7 +43,7 @@ class Harness(ABC):
 
     name: str
     clock: Clock
-    store: MongoStore
+    store: Store
 
     def __init__(self, limits: Limits | None = None, entropy: Entropy | None = None) -> None:
         self.limits = limits or Limits()
@@ -52,12 +51,12 @@ class Harness(ABC):
         self.hints = RecordingHints()
 
     @property
-    def acme(self) -> TenantStore:
+    def acme(self) -> Tenant:
         """The handle of the tenant that most tests use."""
         return self.store.tenant(ACME)
 
     @property
-    def other(self) -> TenantStore:
+    def other(self) -> Tenant:
         """The handle of another tenant."""
         return self.store.tenant(OTHER)
 
@@ -97,12 +96,12 @@ class Harness(ABC):
         self.limits = replace(self.limits, tenant_slots=slots)
         self.store = self._store_with(self.clock)
 
-    def other_process(self, skew: timedelta = timedelta(0)) -> MongoStore:
+    def other_process(self, skew: timedelta = timedelta(0)) -> Store:
         """Return a handle of the same database as another process has it, whose own clock is `skew` away."""
         return self._store_with(SkewedClock(self.clock, skew))
 
     @abstractmethod
-    def _store_with(self, clock: Clock) -> MongoStore: ...
+    def _store_with(self, clock: Clock) -> Store: ...
 
     @abstractmethod
     def now(self) -> datetime:

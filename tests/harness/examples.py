@@ -11,6 +11,7 @@ from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, Attributes, NewE
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.outcomes import DELIVERED, RunRecord, Settlement
 from outbox_core.events.model import Event, NewEvent
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import Match, Subscription
 from tests.harness.base import ACME
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.states import Edge
     from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.protocols import Settled
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Tenant
 
 _OPERATIONS = itertools.count(1)
 
@@ -57,14 +58,14 @@ def event(seq: int, event_id: str = "", *, tenant: str = ACME, now: datetime, **
     )
 
 
-def append(store: TenantStore, *event_ids: str, **more: Any) -> Sequence[Event]:
+def append(store: Tenant, *event_ids: str, **more: Any) -> Sequence[Event]:
     """Allocate and insert events, as an append does."""
-    allocation = store.log.allocate(len(event_ids))
+    allocation = store.part(MongoEventLog).allocate(len(event_ids))
     events = [
         event(seq, event_id, tenant=store.tenant_id, now=allocation.now, **more)
         for seq, event_id in zip(allocation.seqs, event_ids, strict=True)
     ]
-    store.log.insert(events)
+    store.part(MongoEventLog).insert(events)
     return events
 
 
@@ -86,16 +87,14 @@ def dead_event(document_id: str = "broken", *, tenant: str = ACME) -> NewEffect:
     )
 
 
-def materialize(store: TenantStore, count: int, *, now: datetime, first: int = 1, **more: Any) -> list[str]:
+def materialize(store: Tenant, count: int, *, now: datetime, first: int = 1, **more: Any) -> list[str]:
     """Write `count` launches, due now; return their ids in order."""
     effects = [new_effect(first + index, tenant=store.tenant_id, **more) for index in range(count)]
     store.effects.materialize(effects, now)
     return [effect.effect_id for effect in effects]
 
 
-def claim(
-    store: TenantStore, limit: int, lease: timedelta, worker: str = "worker-1", *, crowded: bool = False
-) -> Claim:
+def claim(store: Tenant, limit: int, lease: timedelta, worker: str = "worker-1", *, crowded: bool = False) -> Claim:
     return store.effects.claim_due(limit, worker=worker, lease=lease, crowded=crowded)
 
 

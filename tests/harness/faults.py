@@ -1,28 +1,31 @@
-"""A store whose calls die or fail where a test says so; the calls are enumerated from the ports' Protocols."""
+"""A store whose calls die or fail where a test says so; the calls are the public methods of its parts."""
 
 from __future__ import annotations
 
 import signal
 from contextlib import contextmanager
 from contextvars import Context
-from dataclasses import dataclass, fields, replace
+from copy import copy
+from dataclasses import dataclass, replace
 from enum import Enum
+from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
+from outbox_core.boards.store.observed import ObservedCards
 from outbox_core.common.transactions import Transactions
-from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
-from outbox_core.engine.limits.store.lines_mongo import MongoLines
-from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
 from outbox_core.engine.store.audit import MongoAuditLog
-from outbox_core.engine.store.effects import MongoEffectStore
-from outbox_core.engine.store.maintenance import MongoMaintenance
+from outbox_core.engine.store.store import Store, Tenant
 from outbox_core.errors import TransientError
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.events.store.schedules import MongoSchedules
 from outbox_core.events.store.staged import MongoStagedEvents
-from outbox_core.observers.store.protocols import ConsumerStore, LifecycleStream
+from outbox_core.events.store.undrained import MongoUndrained
+from outbox_core.observers.store.consumers import MongoConsumers
+from outbox_core.observers.store.maintenance import MongoLifecycleMaintenance
+from outbox_core.observers.store.stream import MongoLifecycleStream
 from outbox_core.operations.erasing.store.mongo import MongoTenantData
 from outbox_core.operations.events.store.erasing import MongoEventData
 from outbox_core.operations.limits.store.changes import MongoLimitAdmin
@@ -30,7 +33,7 @@ from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.retention.store.events import MongoRetention
 from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.operations.tasks.store.search import MongoSearch
-from outbox_core.store import TenantStore
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.subscriptions.store.group import MongoGroup
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
@@ -40,7 +43,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.engine.store.store import MongoStore
 
 PORTS: dict[str, type] = {
     "log": MongoEventLog,
@@ -50,18 +52,30 @@ PORTS: dict[str, type] = {
     "subscriptions": MongoSubscriptions,
     "boards": MongoBoards,
     "cards": MongoCards,
-    "stream": LifecycleStream,
-    "consumers": ConsumerStore,
+    "stream": MongoLifecycleStream,
+    "consumers": MongoConsumers,
     "audit": MongoAuditLog,
     "event_data": MongoEventData,
     "task_data": MongoTenantTasks,
     "tenant_data": MongoTenantData,
     "transactions": Transactions,
 }
-"""The Protocol of each port of a TenantStore."""
+"""The parts of a tenant's handle, by the names under which their calls are counted."""
 
-if set(PORTS) != {field.name for field in fields(TenantStore)} - {"tenant_id"}:
-    raise AssertionError("PORTS does not name the ports of TenantStore")
+_STRUCK = {kind: name for name, kind in PORTS.items()} | {
+    MongoGroup: "group",
+    MongoLifecycleMaintenance: "maintenance",
+    MongoLimitAdmin: "limit_admin",
+    MongoMetricsStore: "metrics",
+    MongoPauses: "pauses",
+    MongoRetention: "retention",
+    MongoSchedules: "schedules",
+    MongoSchema: "maintenance",
+    MongoSearch: "search",
+    MongoUndrained: "maintenance",
+    MongoUnreached: "unreached",
+}
+"""The other parts only read, or have tests that inject their own faults."""
 
 
 def port_methods(protocol: type) -> tuple[str, ...]:
@@ -101,14 +115,14 @@ class Fault:
     then: Callable[[], object] | None = None
 
 
-class FaultyStore:
-    """Implements `Store` over another one: it counts the calls and strikes where it was told to.
+class FaultyStore(Store):
+    """A store over another one: it counts the calls and strikes where it was told to.
 
     `calls` holds the names of the calls so far, as `log.allocate`, `landed` of those that happened, and `answered` of
     those whose caller has its answer. After a Death every call dies. `open` holds the transactions that are open.
     """
 
-    def __init__(self, store: MongoStore, *faults: Fault) -> None:
+    def __init__(self, store: Store, *faults: Fault) -> None:
         self.calls: list[str] = []
         self.landed: list[str] = []
         self.answered: list[str] = []
@@ -122,123 +136,45 @@ class FaultyStore:
         """Whether every fault has struck as often as it should."""
         return not any(self._left.values())
 
-    @property
-    def maintenance(self) -> MongoMaintenance:
-        proxy: MongoMaintenance = self._proxy("maintenance", MongoMaintenance, self._store.maintenance)
-        if hasattr(self._store.maintenance, "retention"):  # PostgreSQL has neither tasks nor events.
-            proxy.retention = self._proxy("retention", MongoRetention, self._store.maintenance.retention)
-        return proxy
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._store, name)
+        is_struck = name in {"maintenance", "pauses", "limiters", "surveys", "lines", "transactions"}
+        return self._proxy(name, found) if is_struck else found
 
-    @property
-    def search(self):
-        return self._proxy("search", MongoSearch, self._store.search)
-
-    @property
-    def events(self):
-        """Not struck: it only reads."""
-        return self._store.events
-
-    @property
-    def workflows(self):
-        """Not struck: it only reads."""
-        return self._store.workflows
-
-    @property
-    def results(self):
-        """Not struck: a revocation only reads the receipts of merged calls here."""
-        return self._store.results
-
-    @property
-    def output(self):
-        """Not struck: the tests of output inject their own faults."""
-        return self._store.output
-
-    @property
-    def metrics(self) -> MongoMetricsStore:
-        proxy: MongoMetricsStore = self._proxy("metrics", MongoMetricsStore, self._store.metrics)
-        return proxy
-
-    @property
-    def pauses(self) -> MongoPauses:
-        proxy: MongoPauses = self._proxy("pauses", MongoPauses, self._store.pauses)
-        return proxy
-
-    @property
-    def unreached(self):
-        return self._proxy("unreached", MongoUnreached, self._store.unreached)
-
-    @property
-    def limiters(self):
-        return self._proxy("limiters", MongoLimiters, self._store.limiters)
-
-    @property
-    def limit_admin(self):
-        return self._proxy("limit_admin", MongoLimitAdmin, self._store.limit_admin)
-
-    @property
-    def limited_calls(self):
-        """Not struck: it only reads."""
-        return self._store.limited_calls
-
-    @property
-    def surveys(self):
-        return self._proxy("surveys", MongoSurveys, self._store.surveys)
-
-    @property
-    def lines(self):
-        return self._proxy("lines", MongoLines, self._store.lines)
-
-    @property
-    def schedules(self):
-        return self._proxy("schedules", MongoSchedules, self._store.schedules)
-
-    @property
-    def workers(self):
-        return self._store.workers
-
-    @property
-    def future_times(self):
-        return self._store.future_times
-
-    @property
-    def write_probe(self):
-        return self._store.write_probe
-
-    @property
-    def parameters(self):
-        return self._store.parameters
-
-    @property
-    def transactions(self):
-        return self._proxy("transactions", Transactions, self._store.transactions)
+    def part(self, kind):
+        return kind(self) if kind is ObservedCards else self._part(self._store, kind)
 
     def writer(self, tenant_ids):
-        return self._proxy("effects", MongoEffectStore, self._store.writer(tenant_ids))
+        return self._proxy("effects", self._store.writer(tenant_ids))
 
-    def tenant(self, tenant_id: str) -> TenantStore:
-        store = self._store.tenant(tenant_id)
-        proxies = {name: self._proxy(name, protocol, getattr(store, name)) for name, protocol in PORTS.items()}
-        return replace(store, **proxies)
+    def tenant(self, tenant_id: str) -> Tenant:
+        tenant = self._store.tenant(tenant_id)
+        if isinstance(tenant, Tenant):
+            return self._handle(tenant, transactions=self.transactions)
+        names = ("stream", "consumers", "transactions")  # Those of PostgreSQL.
+        return replace(tenant, **{name: self._proxy(name, getattr(tenant, name)) for name in names})
 
     def group(self, tenant_ids):
-        group = self._store.group(tenant_ids)
-        proxy = self._proxy("group", MongoGroup, group)
-        proxy.effects = self._proxy("effects", MongoEffectStore, group.effects)
-        proxy.staged = self._proxy("staged", MongoStagedEvents, group.staged)
-        return proxy
+        return self._handle(self._store.group(tenant_ids))
+
+    def _handle(self, handle, **others):
+        effects = self._proxy("effects", handle.effects)
+        return _copy_with(handle, store=self, effects=effects, part=partial(self._part, handle), **others)
+
+    def _part(self, handle, kind):
+        return self._proxy(_STRUCK[kind], handle.part(kind)) if kind in _STRUCK else handle.part(kind)
 
     def foreign(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return a call that is none of the store's, counted and struck as they are: a bot's, a caller's commit."""
         return self._call(name, function)
 
-    def _proxy(self, name: str, protocol: type, port: object) -> Any:
-        def made(method: str) -> Callable[..., Any]:
-            if not callable(getattr(protocol, method, None)):  # An attribute, which is no call.
-                return getattr(port, method)
-            return self._call(f"{name}.{method}", getattr(port, method))
+    def _proxy(self, name: str, port: object) -> Any:
+        def made(member: str) -> Any:
+            found = getattr(port, member)
+            return self._call(f"{name}.{member}", found) if callable(found) else found
 
         proxy = _Proxy(made)
-        if protocol is Transactions:
+        if name == "transactions":
             proxy.begin = self._begin(port)
         return proxy
 
@@ -330,10 +266,22 @@ def transient_at(name: str, when: When = When.BEFORE, times: int = 1) -> Fault:
     return Fault(name, when, TransientError, times)
 
 
-def with_calls(store: TenantStore, port: str, **calls: Callable[..., object]) -> TenantStore:
+def with_calls(store: Tenant, port: str, **calls: Callable[..., object]) -> Tenant:
     """Return the handle with some calls of one port replaced, for races that must meet at one call."""
-    replaced: dict[str, Any] = {port: _Replaced(getattr(store, port), calls)}
-    return replace(store, **replaced)
+    attributes = {port: _Replaced(getattr(store, port), calls)} if hasattr(store, port) else {}
+    if not isinstance(store, Tenant):  # PostgreSQL's handle has no parts.
+        return SimpleNamespace(**vars(store) | attributes)
+
+    def part(kind):
+        return _Replaced(store.part(kind), calls) if kind is PORTS[port] else store.part(kind)
+
+    return _copy_with(store, part=part, **attributes)
+
+
+def _copy_with(handle, **attributes):
+    changed = copy(handle)
+    vars(changed).update(attributes)
+    return changed
 
 
 class _Replaced:

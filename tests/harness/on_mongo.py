@@ -12,8 +12,8 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
 from outbox_core.engine.mongo.client import connect
-from outbox_core.engine.store.store import MongoStore
-from outbox_core.schema.steps import apply_steps
+from outbox_core.engine.store.store import Store
+from outbox_core.schema.steps import MongoSchema, apply_steps
 from tests.harness.base import Document, Harness
 from tests.harness.surroundings import CountingEntropy, MovableClock
 from tests.waiting import wait_until
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.engine.store.store import MongoStore
 
 _LOCAL = ReadConcern("local")
 _EMPTY_WITHIN_S = 100.0
@@ -70,8 +69,8 @@ class MongoHarness(Harness):
         self.store = self._store_with(self.clock)
         self._moved = timedelta(0)
 
-    def _store_with(self, clock: Clock) -> MongoStore:
-        return MongoStore(self.database, self.limits, clock, self.entropy)
+    def _store_with(self, clock: Clock) -> Store:
+        return Store(self.database, self.limits, clock, self.entropy)
 
     def now(self) -> datetime:
         (found,) = self.database.aggregate([{"$documents": [{"now": "$$NOW"}]}])
@@ -129,8 +128,8 @@ class MongoDatabases:
         database = connect(f"{url}&heartbeatFrequencyMS=500", name, _PATIENT)
         # No test that shares the server kills it, and a wait for its journal costs it as much as the write.
         self._database = database.with_options(write_concern=WriteConcern("majority"))
-        store = MongoStore(self._database, Limits(), MovableClock(), CountingEntropy())
-        store.maintenance.ensure_schema()
+        store = Store(self._database, Limits(), MovableClock(), CountingEntropy())
+        store.part(MongoSchema).ensure_schema()
         self._schema = frozenset(self._database.list_collection_names())
 
     def empty(self) -> Database[dict[str, Any]]:

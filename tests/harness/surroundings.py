@@ -8,7 +8,9 @@ from threading import Lock
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.projectors import Projector
+from outbox_core.boards.store.observed import ObservedCards, observed_cards
 from outbox_core.engine.model.hints import Hints
+from outbox_core.engine.store.store import Store, Tenant
 from outbox_core.feature_runtime import Runtime
 from outbox_core.kinds import all_kinds
 from outbox_core.subscriptions.bots import Bot
@@ -140,3 +142,10 @@ class KnownBots:
 def new_runtime(**fields):
     """Return a runtime that can run every kind of work."""
     return Runtime(kinds=all_kinds, **fields)
+
+
+def as_observed(handle):
+    """Return a store's or a tenant's handle as consumers see it. PostgreSQL's handles have only that form."""
+    if isinstance(handle, Store):
+        return ObservedCards(handle)
+    return observed_cards(handle) if isinstance(handle, Tenant) else handle

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 
 class TwinHarness(Harness):
@@ -28,7 +28,7 @@ class TwinHarness(Harness):
         self._twin = MemoryStore(self.limits, clock=self.server_clock, entropy=self.entropy)
         self.store = self._twin
 
-    def _store_with(self, clock: Clock) -> MongoStore:
+    def _store_with(self, clock: Clock) -> Store:
         return MemoryStore(
             self.limits, clock=self.server_clock, entropy=self.entropy, local=clock, storage=self._twin.storage
         )

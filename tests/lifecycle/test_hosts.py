@@ -18,6 +18,7 @@ from outbox_core.observers.consumers import Poll, Start
 from outbox_core.observers.poll import observe_lifecycle
 from outbox_core.observers.ticks import dispatch_polls
 from tests.harness.examples import said
+from tests.harness.surroundings import as_observed
 from tests.simulation.observing import Cache, delete, poll_to_rest, put_cards, watched
 from tests.simulation.observing import observer as observing
 from tests.waiting import awake, wait_until
@@ -37,12 +38,14 @@ def test_of_two_threads_of_one_process_under_one_consumer_id_one_works(harness: 
 
     def second(_: Observation) -> None:
         cache.on_call = lambda _: None
-        thread = threading.Thread(target=lambda: polls.append(observe_lifecycle(store, runtime, observing(cache)).poll))
+        thread = threading.Thread(
+            target=lambda: polls.append(observe_lifecycle(as_observed(store), runtime, observing(cache)).poll)
+        )
         thread.start()
         thread.join()
 
     cache.on_call = second
-    assert observe_lifecycle(store, runtime, observing(cache)).poll is Poll.OBSERVED
+    assert observe_lifecycle(as_observed(store), runtime, observing(cache)).poll is Poll.OBSERVED
     assert polls == [Poll.BUSY]
     assert cache.ids == ["-c1", "-c2"]
 
@@ -63,7 +66,7 @@ def test_minutes_of_ticks_with_44_idle_consumers_send_no_message_and_with_paused
         put_cards(store, "c1")
         delete(store, runtime, "c1")
         for consumer_id in known.ids():
-            store.consumers.register(consumer_id, Start.BEGINNING, "test")
+            as_observed(store).consumers.register(consumer_id, Start.BEGINNING, "test")
             cache = known.get(consumer_id)
             assert cache is not None
             poll_to_rest(harness, store, runtime, cache)
@@ -75,7 +78,7 @@ def test_minutes_of_ticks_with_44_idle_consumers_send_no_message_and_with_paused
         for _ in range(12 * number):
             harness.advance(runtime.limits.consumer_poll)
             before = harness.sent()
-            assert dispatch_polls(harness.store, runtime) == 0
+            assert dispatch_polls(as_observed(harness.store), runtime) == 0
             cost += harness.sent() - before
         return cost, idle_polls(harness) - looked
 
@@ -86,7 +89,7 @@ def test_minutes_of_ticks_with_44_idle_consumers_send_no_message_and_with_paused
     assert cost <= 12 * 5
     assert 35 <= looked <= 60
     for store in tenants:
-        store.consumers.set_paused(None, said(), paused=True)
+        as_observed(store).consumers.set_paused(None, said(), paused=True)
     # One command takes the tick, and another finds that no consumer is due.
     assert minutes(1) == (12 * 2, 0)
     assert harness.hints.sent == []
@@ -105,18 +108,18 @@ def test_an_effect_that_a_killed_process_left_in_an_open_transaction_keeps_no_ot
     held, *others = [harness.store.tenant(f"t{number}") for number in range(3)]
     for store in (held, *others):
         watched(store, harness.runtime(), 1)
-    lease = held.consumers.lease("cache", "killed", timedelta(milliseconds=1))
+    lease = as_observed(held).consumers.lease("cache", "killed", timedelta(milliseconds=1))
     assert lease is not None
-    assert held.consumers.begin(lease)
+    assert as_observed(held).consumers.begin(lease)
     hold = harness.limits.slot_hold
     with held.transactions.begin() as transaction:
         # Killed before its commit: nothing ends this at the server until the server itself does.
-        held.consumers.acknowledge_in(transaction, lease, read=0, sequence=1)
+        as_observed(held).consumers.acknowledge_in(transaction, lease, read=0, sequence=1)
         with awake() as seconds:
-            offered = harness.store.maintenance.due_consumers(["cache"], hold, 100)
+            offered = as_observed(harness.store).maintenance.due_consumers(["cache"], hold, 100)
             assert seconds() < harness.limits.op_timeout.total_seconds() - 2
         assert sorted(offered) == [("t1", "cache"), ("t2", "cache")]
-    assert list(harness.store.maintenance.due_consumers(["cache"], hold, 100)) == [("t0", "cache")]
+    assert list(as_observed(harness.store).maintenance.due_consumers(["cache"], hold, 100)) == [("t0", "cache")]
 
 
 @pytest.mark.promise("L05")

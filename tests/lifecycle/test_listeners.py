@@ -16,7 +16,7 @@ from outbox_core.observers.events import CARD_DELETED, LifecycleEvent, PriorStat
 from outbox_core.observers.listeners import ProcessListeners
 from outbox_core.observers.observers import observing
 from outbox_core.observers.poll import observe_lifecycle
-from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints, new_runtime
+from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints, as_observed, new_runtime
 from tests.harness.twin import TwinHarness
 from tests.simulation.observing import Cache, cursor, delete, observer, put_cards
 from tests.waiting import wait_until
@@ -98,11 +98,11 @@ def test_nothing_is_observed_late_although_the_sink_hangs_at_each_poll() -> None
     runtime = surroundings(harness, ProcessListeners(BOUND, sink=sink))
     store, ids = harness.acme, [f"c{number}" for number in range(30)]
     put_cards(store, *ids)
-    store.consumers.register("cache", Start.BEGINNING, "test")
+    as_observed(store).consumers.register("cache", Start.BEGINNING, "test")
     began = time.monotonic()
     for number, card_id in enumerate(ids, 1):
         delete(store, runtime, card_id)
-        assert observe_lifecycle(store, runtime, observer(cache)).observed == 1
+        assert observe_lifecycle(as_observed(store), runtime, observer(cache)).observed == 1
         assert cursor(store) == number
     assert time.monotonic() - began < GENEROUS_S
     assert (len(cache.told), len(sink.calls)) == (30, 1)
@@ -123,7 +123,7 @@ def test_a_delete_whose_notice_hangs_returns_within_its_bound_and_listeners_have
     assert time.monotonic() - began < GENEROUS_S
     assert heard == ["c1 before 0 notices", "c2 before 1 notices"]
     assert len(notice.calls) == 1
-    assert harness.acme.stream.head() == 2
+    assert as_observed(harness.acme).stream.head() == 2
     notice.go.set()
 
 

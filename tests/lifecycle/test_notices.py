@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.errors import TransientError
 from outbox_core.feature_runtime import LifecycleListeners
 from outbox_core.observers.api import Consumers
@@ -19,15 +20,16 @@ from tests.harness.base import ACME
 from tests.harness.examples import said
 from tests.harness.faults import Fault, FaultyStore, When, with_calls
 from tests.harness.lifecycle import row
+from tests.harness.surroundings import as_observed
 from tests.simulation.observing import Cache, cursor, delete, observer, poll_to_rest, put_cards, restore, watched
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.events import LifecycleEvent
-    from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 
 
@@ -69,7 +71,7 @@ def test_a_rolled_back_delete_that_another_process_completes_is_announced_only_b
     delete(faulty.tenant(ACME), mine, "c1")
     assert faulty.struck
     assert (len(others.events), told.events) == (1, [])
-    assert harness.acme.stream.head() == 1
+    assert as_observed(harness.acme).stream.head() == 1
 
 
 @pytest.mark.promise("L02")
@@ -79,12 +81,12 @@ def test_a_delete_whose_first_commit_did_not_happen_is_announced_once_as_it_is_s
     faulty = FaultyStore(harness.store, Fault("transaction.commit", When.BEFORE, TransientError, times=2))
     delete(faulty.tenant(ACME), runtime, "c1")
     delete(harness.acme, runtime, "c1")
-    assert told.events == list(harness.acme.stream.read_after(0, 10).entries)
+    assert told.events == list(as_observed(harness.acme).stream.read_after(0, 10).entries)
     restore(harness.acme, runtime, "c1")
-    assert told.events == list(harness.acme.stream.read_after(0, 10).entries)
+    assert told.events == list(as_observed(harness.acme).stream.read_after(0, 10).entries)
 
 
-def without_heart(store: TenantStore) -> TenantStore:
+def without_heart(store: Tenant) -> Tenant:
     """Return the handle of a process that stalls whole: its heart beats no more either."""
     return with_calls(store, "consumers", renew=lambda *_: False)
 
@@ -98,18 +100,18 @@ def test_a_consumer_that_stalled_beyond_its_lease_replays_no_dead_letter(harness
     store, cache = harness.acme, Cache("c1")
     watched(store, harness.runtime(), 1)
     poll_to_rest(harness, store, harness.runtime(), observer(cache))
-    (letter,) = store.consumers.letters()
+    (letter,) = as_observed(store).consumers.letters()
     cache.told, cache.fails = [], set()
-    assert store.consumers.ask_replay("cache", letter.event_id, "ann", "")
+    assert as_observed(store).consumers.ask_replay("cache", letter.event_id, "ann", "")
 
     def stall(*asked: object) -> Mapping[str, datetime]:
         harness.advance(OVER)
-        return harness.acme.cards.deletions(*asked)
+        return harness.acme.part(MongoCards).deletions(*asked)
 
     stalled = without_heart(with_calls(store, "cards", deletions=stall))
-    assert observe_lifecycle(stalled, _stalls(harness), observer(cache)).poll is Poll.LOST
+    assert observe_lifecycle(as_observed(stalled), _stalls(harness), observer(cache)).poll is Poll.LOST
     assert not cache.told
-    assert observe_lifecycle(store, harness.runtime(), observer(cache)).replayed == 1
+    assert observe_lifecycle(as_observed(store), harness.runtime(), observer(cache)).replayed == 1
 
 
 @pytest.mark.promise("L07", "L12")
@@ -117,18 +119,18 @@ def test_a_consumer_that_stalled_beyond_its_lease_does_not_reconcile(harness: Ha
     """It would take the cards of one moment for those of another, beside who reconciles now."""
     store, cache = harness.acme, Cache()
     watched(store, harness.runtime(), 1)
-    store.consumers.require_reconcile("cache", "ann", "")
+    as_observed(store).consumers.require_reconcile("cache", "ann", "")
 
     def stall(*asked: int) -> object:
         harness.advance(OVER)
-        return harness.acme.stream.read_after(*asked)
+        return as_observed(harness.acme).stream.read_after(*asked)
 
     stalled = without_heart(with_calls(store, "stream", read_after=stall))
-    assert observe_lifecycle(stalled, _stalls(harness), observer(cache)).poll is Poll.LOST
+    assert observe_lifecycle(as_observed(stalled), _stalls(harness), observer(cache)).poll is Poll.LOST
     assert not cache.reconciled
     found = row(store)
     assert found.failing is None or found.failing.event_id != RECONCILING
-    assert observe_lifecycle(store, harness.runtime(), observer(cache)).reconciled
+    assert observe_lifecycle(as_observed(store), harness.runtime(), observer(cache)).reconciled
     assert cursor(store) == 1
 
 
@@ -136,7 +138,7 @@ def test_a_consumer_that_stalled_beyond_its_lease_does_not_reconcile(harness: Ha
 def test_a_poll_that_waits_for_a_retry_says_how_far_behind_it_is(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache("c1")
     watched(store, runtime, 3)
-    assert [observe_lifecycle(store, runtime, observer(cache)).lag for _ in range(2)] == [3, 3]
+    assert [observe_lifecycle(as_observed(store), runtime, observer(cache)).lag for _ in range(2)] == [3, 3]
 
 
 @pytest.mark.promise("L05")
@@ -149,12 +151,12 @@ def test_a_store_that_takes_longer_than_a_slice_to_answer_lets_each_poll_observe
 
     def slow(*asked: int) -> object:
         harness.advance(2 * harness.limits.slice_time)
-        return harness.acme.stream.read_after(*asked)
+        return as_observed(harness.acme).stream.read_after(*asked)
 
     slowly = with_calls(store, "stream", read_after=slow)
     one = observer(cache, idempotent=more.get("idempotent", False), transactional=more.get("transactional", False))
     for number in range(1, 4):
-        observe_lifecycle(slowly, harness.runtime(), one)
+        observe_lifecycle(as_observed(slowly), harness.runtime(), one)
         assert len(cache.told) >= number
     assert cursor(store) == 3
 
@@ -168,7 +170,7 @@ def test_a_batch_ends_with_its_slice_and_what_was_observed_is_acknowledged(
     watched(store, harness.runtime(), 3)
     cache.on_call = lambda _: harness.clock.advance(2 * harness.limits.slice_time)
     one = observer(cache, idempotent=not transactional, transactional=transactional)
-    report = observe_lifecycle(store, harness.runtime(slice_time=timedelta(seconds=1)), one)
+    report = observe_lifecycle(as_observed(store), harness.runtime(slice_time=timedelta(seconds=1)), one)
     assert (report.observed, report.more, len(cache.told), cursor(store)) == (1, True, 1, 1)
 
 
@@ -177,13 +179,13 @@ def test_no_delivery_starts_after_a_lease_renewal_is_refused(harness: Harness) -
     """An operator has taken the lease away: by its time it would hold for seconds yet."""
     store, runtime = harness.acme, harness.runtime()
     watched(store, runtime, 1)
-    taken = store.consumers.lease("cache", "worker", runtime.limits.consumer_lease)
+    taken = as_observed(store).consumers.lease("cache", "worker", runtime.limits.consumer_lease)
     assert taken is not None
     with ConsumerHeartbeat(store, runtime, taken, runtime.clock.monotonic()) as heart:
         with heart.quiet(OVER) as held:
             assert held
         assert heart.holds
-        store.consumers.retire("cache", "ann", "")
+        as_observed(store).consumers.retire("cache", "ann", "")
         assert heart.holds
         with heart.quiet(OVER) as held:
             assert not held
@@ -197,11 +199,11 @@ def test_a_hosted_consumer_that_has_nothing_to_do_polls_ever_less_often(harness:
     watched(store, runtime, 1)
     poll_to_rest(harness, store, runtime, observer(cache))
     if why == "paused":
-        store.consumers.set_paused(None, said(), paused=True)
+        as_observed(store).consumers.set_paused(None, said(), paused=True)
     elif why == "retired":
-        store.consumers.retire("cache", "ann", "")
+        as_observed(store).consumers.retire("cache", "ann", "")
     elif why == "stopped":
-        store.consumers.require_reconcile("cache", "ann", "")
+        as_observed(store).consumers.require_reconcile("cache", "ann", "")
     hosted = LifecycleConsumer(Hosting(harness, runtime), ACME, observer(cache, reconcile=None))
     waits = [hosted._poll() for _ in range(9)]
     wanted = [harness.limits.idle_delay(polls) for polls in range(9)]
@@ -219,4 +221,4 @@ class Hosting:
         self.lifecycle = harness.store
 
     def consumers(self, tenant: str) -> Consumers:
-        return Consumers(self._harness.store.tenant(tenant))
+        return Consumers(as_observed(self._harness.store.tenant(tenant)))

@@ -16,6 +16,7 @@ from outbox_core.observers.states import retry_delay
 from outbox_core.observers.ticks import dispatch_polls, wake_consumers
 from tests.harness.examples import said
 from tests.harness.lifecycle import CURSORS, row, tell_many
+from tests.harness.surroundings import as_observed
 from tests.simulation.observing import Cache, cursor, delete, observer, poll_to_rest, put_cards, watched
 
 if TYPE_CHECKING:
@@ -53,14 +54,14 @@ def tick(harness: Harness, runtime: Runtime, after: timedelta = TICK) -> list[tu
     """Let time pass and a tick come; return whom it offered a poll."""
     harness.advance(after)
     harness.hints.sent.clear()
-    offered = dispatch_polls(harness.store, runtime)
+    offered = dispatch_polls(as_observed(harness.store), runtime)
     assert offered == len(harness.hints.sent)
     return [(tenant, consumer) for _, tenant, consumer in harness.hints.sent]
 
 
 def woken(harness: Harness, runtime: Runtime) -> list[str | None]:
     harness.hints.sent.clear()
-    assert wake_consumers(harness.acme, runtime) == len(harness.hints.sent)
+    assert wake_consumers(as_observed(harness.acme), runtime) == len(harness.hints.sent)
     return [consumer for _, _, consumer in harness.hints.sent]
 
 
@@ -78,8 +79,8 @@ def test_44_idle_consumers_are_polled_ever_less_often_and_one_that_fails_is_not_
     failing = Cache("c1")
     runtime = knowing(harness, *(observer(Cache(), name) for name in names), observer(failing, "failing"))
     for store, name in itertools.product(tenants, names):
-        store.consumers.register(name, Start.BEGINNING, "test")
-        observe_lifecycle(store, runtime, observer(Cache(), name))
+        as_observed(store).consumers.register(name, Start.BEGINNING, "test")
+        observe_lifecycle(as_observed(store), runtime, observer(Cache(), name))
     watched(harness.acme, runtime, 1, consumer="failing")
     tries = 0
     for _ in range(30):
@@ -87,7 +88,7 @@ def test_44_idle_consumers_are_polled_ever_less_often_and_one_that_fails_is_not_
         # An idle consumer costs no message at all.
         assert set(offered) <= {("acme", "failing")}
         for _ in offered:
-            report = observe_lifecycle(harness.acme, runtime, observer(failing, "failing"))
+            report = observe_lifecycle(as_observed(harness.acme), runtime, observer(failing, "failing"))
             tries += report.failed
             assert report.wait == retry_delay(tries)
     # 5, 15, 25, 35, 45, 55 and then 60 s each: at every tick it would have been 30 times, or more.
@@ -101,14 +102,14 @@ def test_44_idle_consumers_are_polled_ever_less_often_and_one_that_fails_is_not_
     assert row(harness.acme, "failing").idle_polls == 0
 
     for store in (*tenants, harness.acme):
-        store.consumers.set_paused(None, said(), paused=True)
+        as_observed(store).consumers.set_paused(None, said(), paused=True)
     before = harness.raw(CURSORS, tenant_id="t0")
     assert tick(harness, runtime, FAR) == []
     for one in harness.raw(CURSORS):
         assert one["paused_at"] is not None
     assert [one["idle_polls"] for one in harness.raw(CURSORS, tenant_id="t0")] == [one["idle_polls"] for one in before]
     failing.fails.clear()
-    assert harness.acme.consumers.set_paused(None, said(), paused=False) == ["failing"]
+    assert as_observed(harness.acme).consumers.set_paused(None, said(), paused=False) == ["failing"]
     # Due at once, it has nothing to do before its next try, and that is no idleness either.
     assert tick(harness, runtime) == []
     assert row(harness.acme, "failing").idle_polls == 0
@@ -122,14 +123,14 @@ def test_an_idle_consumer_is_offered_a_poll_once_something_happens_and_is_quick_
     store, cache = harness.acme, Cache()
     runtime = knowing(harness, observer(cache))
     put_cards(store, "c1")
-    store.consumers.register("cache", Start.BEGINNING, "test")
-    observe_lifecycle(store, runtime, observer(cache))
+    as_observed(store).consumers.register("cache", Start.BEGINNING, "test")
+    observe_lifecycle(as_observed(store), runtime, observer(cache))
     for _ in range(6):
         assert tick(harness, runtime, FAR) == []
     assert row(store).idle_polls >= 6
     delete(store, runtime, "c1")
     assert tick(harness, runtime, FAR) == [("acme", "cache")]
-    assert observe_lifecycle(store, runtime, observer(cache)).observed == 1
+    assert observe_lifecycle(as_observed(store), runtime, observer(cache)).observed == 1
     assert row(store).idle_polls == 0
     assert tick(harness, runtime, harness.limits.consumer_poll + timedelta(seconds=1)) == []
     assert row(store).idle_polls == 1
@@ -139,7 +140,7 @@ def test_an_idle_consumer_is_offered_a_poll_once_something_happens_and_is_quick_
 def test_polls_are_dispatched_once_and_only_for_known_observers_with_any_number_of_beats(harness: Harness) -> None:
     store, runtime = harness.acme, knowing(harness, observer(Cache()))
     watched(store, harness.runtime(), 1)
-    store.consumers.register("strange", Start.BEGINNING, "test")
+    as_observed(store).consumers.register("strange", Start.BEGINNING, "test")
     assert tick(harness, knowing(harness)) == []
     assert tick(harness, runtime) == [("acme", "cache")]
     assert tick(harness, runtime, timedelta(0)) == []
@@ -154,8 +155,8 @@ def test_an_offer_and_a_wake_up_that_are_lost_are_made_again(harness: Harness) -
     runtime = knowing(harness, observer(cache))
     watched(store, harness.runtime(), 2)
     harness.advance(TICK)
-    assert dispatch_polls(harness.store, lossy) == 0
-    assert wake_consumers(store, lossy) == 0
+    assert dispatch_polls(as_observed(harness.store), lossy) == 0
+    assert wake_consumers(as_observed(store), lossy) == 0
     assert tick(harness, runtime, harness.limits.slot_hold + timedelta(seconds=1)) == [("acme", "cache")]
     poll_to_rest(harness, store, runtime, observer(cache))
     assert cache.ids == ["-c1", "-c2"]
@@ -167,10 +168,13 @@ def test_a_wake_up_that_is_doubled_or_late_changes_nothing(harness: Harness) -> 
     runtime = knowing(harness, observer(cache))
     watched(store, harness.runtime(), 1)
     assert woken(harness, runtime) == woken(harness, runtime) == ["cache"]
-    assert [observe_lifecycle(store, runtime, observer(cache)).poll for _ in range(2)] == [Poll.OBSERVED, Poll.IDLE]
+    assert [observe_lifecycle(as_observed(store), runtime, observer(cache)).poll for _ in range(2)] == [
+        Poll.OBSERVED,
+        Poll.IDLE,
+    ]
     stored = harness.raw(CURSORS)
     assert woken(harness, runtime) == []
-    assert observe_lifecycle(store, runtime, observer(cache)).poll is Poll.IDLE
+    assert observe_lifecycle(as_observed(store), runtime, observer(cache)).poll is Poll.IDLE
     assert (harness.raw(CURSORS), cache.ids, cursor(store)) == (stored, ["-c1"], 1)
 
 
@@ -179,15 +183,15 @@ def test_a_wake_up_skips_retrying_busy_paused_and_retired_consumers(harness: Har
     store, names = harness.acme, ["failing", "paused", "retired", "works", "idle"]
     runtime = knowing(harness, *(observer(Cache("c1"), name) for name in names))
     for name in names:
-        store.consumers.register(name, Start.BEGINNING, "test")
+        as_observed(store).consumers.register(name, Start.BEGINNING, "test")
     tell_many(store, 1)
     put_cards(store, "c9")
     delete(store, runtime, "c9")
     failing = Cache("c9")
-    assert observe_lifecycle(store, runtime, observer(failing, "failing")).poll is Poll.RETRYING
-    store.consumers.set_paused(["paused"], said(), paused=True)
-    store.consumers.retire("retired", "ann", "")
-    assert store.consumers.lease("works", "worker-2", harness.limits.consumer_lease)
+    assert observe_lifecycle(as_observed(store), runtime, observer(failing, "failing")).poll is Poll.RETRYING
+    as_observed(store).consumers.set_paused(["paused"], said(), paused=True)
+    as_observed(store).consumers.retire("retired", "ann", "")
+    assert as_observed(store).consumers.lease("works", "worker-2", harness.limits.consumer_lease)
     assert woken(harness, runtime) == ["idle"]
     harness.advance(harness.limits.consumer_lease + timedelta(seconds=1))
     assert woken(harness, runtime) == ["idle", "works"]
@@ -199,7 +203,7 @@ def test_ticks_and_wake_ups_treat_an_impossibly_long_lease_as_expired(harness: H
     store, cache = harness.acme, Cache()
     runtime = knowing(harness, observer(cache))
     watched(store, harness.runtime(), 1)
-    assert store.consumers.lease("cache", "dead", harness.limits.consumer_lease)
+    assert as_observed(store).consumers.lease("cache", "dead", harness.limits.consumer_lease)
     assert woken(harness, runtime) == []
     harness.change(CURSORS, "acme|cache", lease_until=harness.now() + timedelta(hours=1))
     assert woken(harness, runtime) == ["cache"]

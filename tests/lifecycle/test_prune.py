@@ -9,19 +9,21 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.common.limits import Limits
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import TransientError
 from outbox_core.observers.api import Consumers
 from outbox_core.observers.consumers import LetterState, Poll, Start
 from outbox_core.observers.poll import observe_lifecycle
 from outbox_core.observers.ticks import Pruned, prune_lifecycle
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from tests.harness.examples import said
 from tests.harness.faults import FaultyStore, with_calls
 from tests.harness.lifecycle import CURSORS, begun, deletion, register, tell, tell_many
+from tests.harness.surroundings import as_observed
 from tests.simulation.observing import Cache, cursor, observer, poll_to_rest, put_cards, watched
 
 if TYPE_CHECKING:
-    from outbox_core.engine.store.store import MongoStore
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Store, Tenant
     from tests.harness.base import Harness
 
 
@@ -31,30 +33,35 @@ DAY, LONG = timedelta(days=1), Limits().lifecycle_retention + timedelta(minutes=
 class Tenants:
     """A store some of whose tenants a test has changed."""
 
-    def __init__(self, store: MongoStore, **changed: TenantStore) -> None:
-        self.maintenance, self.metrics, self.pauses = store.maintenance, store.metrics, store.pauses
+    def __init__(self, store: Store, **changed: Tenant) -> None:
+        self.maintenance, self.metrics, self.pauses = store.maintenance, store.part(MongoMetricsStore), store.pauses
         self._store, self._changed = store, changed
 
-    def tenant(self, tenant_id: str) -> TenantStore:
+    def tenant(self, tenant_id: str) -> Tenant:
         return self._changed.get(tenant_id) or self._store.tenant(tenant_id)
 
 
-def prune(harness: Harness, store: MongoStore | None = None, **limits: Any) -> Pruned | None:
+def prune(harness: Harness, store: Store | None = None, **limits: Any) -> Pruned | None:
     """Prune at the next tick."""
     harness.advance(harness.limits.prune_tick)
-    return prune_lifecycle(store or harness.store, harness.runtime(**limits))
+    return prune_lifecycle(as_observed(store or harness.store), harness.runtime(**limits))
 
 
-def left(store: TenantStore) -> list[int]:
-    return [entry.sequence for entry in store.stream.read_after(store.stream.floor() - 1, 1_000).entries]
+def left(store: Tenant) -> list[int]:
+    return [
+        entry.sequence
+        for entry in as_observed(store).stream.read_after(as_observed(store).stream.floor() - 1, 1_000).entries
+    ]
 
 
-def level(store: TenantStore, *consumers: str, at: int | None = None) -> None:
+def level(store: Tenant, *consumers: str, at: int | None = None) -> None:
     """Have consumers that have acknowledged up to a number."""
     for name in consumers:
         taken = begun(store, name)
-        assert store.consumers.acknowledge(taken, read=0, sequence=store.stream.head() if at is None else at)
-        assert store.consumers.release(taken, idle=False, delay=timedelta(0))
+        assert as_observed(store).consumers.acknowledge(
+            taken, read=0, sequence=as_observed(store).stream.head() if at is None else at
+        )
+        assert as_observed(store).consumers.release(taken, idle=False, delay=timedelta(0))
 
 
 @pytest.mark.promise("L13")
@@ -69,16 +76,16 @@ def test_only_old_events_that_every_consumer_has_acknowledged_are_pruned(harness
     level(harness.other, "far")
     assert prune(harness) == Pruned(2, 0)
     assert left(store) == [3, 4, 5, 6, 7]
-    state = Consumers(store).state()
+    state = Consumers(as_observed(store)).state()
     assert (state.floor, state.prunable.held_by, state.lags) == (3, ("near",), {"far": 0, "near": 5})
     assert "near has acknowledged 2 of 7" in state.prunable.why
-    store.consumers.retire("near", "ann", "gone")
+    as_observed(store).consumers.retire("near", "ann", "gone")
     assert prune(harness) == Pruned(2, 0)
     assert left(store) == [5, 6, 7]
     assert left(harness.other) == [1, 2]
     harness.advance(LONG)
     assert prune(harness) == Pruned(5, 0)
-    assert (store.stream.floor(), harness.other.stream.floor()) == (8, 3)
+    assert (as_observed(store).stream.floor(), as_observed(harness.other).stream.floor()) == (8, 3)
 
 
 @pytest.mark.promise("L13")
@@ -89,13 +96,13 @@ def test_events_after_the_cursor_of_a_paused_consumer_outlast_the_retention(harn
     watched(store, runtime, 5, consumer="c")
     level(store, "d")
     level(store, "c", at=2)
-    assert store.consumers.set_paused(["c"], said(), paused=True) == ["c"]
+    assert as_observed(store).consumers.set_paused(["c"], said(), paused=True) == ["c"]
     harness.advance(8 * DAY)
     assert prune(harness, lifecycle_retention=7 * DAY) == Pruned(2, 0)
     assert left(store) == [3, 4, 5]
     harness.advance(100 * DAY)
     assert prune(harness, lifecycle_retention=7 * DAY) == Pruned(0, 0)
-    store.consumers.set_paused(["c"], said(), paused=False)
+    as_observed(store).consumers.set_paused(["c"], said(), paused=False)
     told = Cache()
     poll_to_rest(harness, store, runtime, observer(told, "c"))
     assert (told.ids, told.reconciled, cursor(store, "c")) == (["-c3", "-c4", "-c5"], [], 5)
@@ -121,16 +128,16 @@ def test_a_cursor_below_the_retained_floor_is_reported_and_never_reads_on_silent
     harness.change(CURSORS, "acme|cache", retired_at=None, last_acked_sequence=1)
     cache.cards = {"c1", "c2", "live"}
     one = observer(cache) if able else observer(cache, reconcile=None)
-    report = observe_lifecycle(store, runtime, one)
+    report = observe_lifecycle(as_observed(store), runtime, one)
     assert not cache.told
     if able:
         assert (report.reconciled, cache.reconciled) == (True, ["events after 1 are gone"])
         assert (cache.cards, cursor(store)) == ({"live"}, 6)
-        (row,) = store.audit.rows(code="lifecycle-observation:consumer-reconciled")
+        (row,) = store.part(MongoAuditLog).rows(code="lifecycle-observation:consumer-reconciled")
         assert row.why == "events after 1 are gone"
     else:
         assert (report.poll, cursor(store)) == (Poll.STOPPED, 1)
-        (consumer,) = (row for row in store.consumers.all() if row.consumer_id == "cache")
+        (consumer,) = (row for row in as_observed(store).consumers.all() if row.consumer_id == "cache")
         assert consumer.stopped_for == "events after 1 are gone"
 
 
@@ -145,11 +152,11 @@ def test_a_consumer_that_starts_from_the_beginning_of_a_fully_pruned_stream_reco
 
     def before_the_rows_go(*told: Any) -> int:
         register(store)
-        return harness.acme.stream.prune(*told)
+        return as_observed(harness.acme).stream.prune(*told)
 
     raced = with_calls(store, "stream", prune=before_the_rows_go)
     assert prune(harness, Tenants(harness.store, acme=raced)) == Pruned(3, 0)
-    assert observe_lifecycle(store, runtime, observer(cache)).reconciled
+    assert observe_lifecycle(as_observed(store), runtime, observer(cache)).reconciled
     assert (cache.cards, cache.told, cursor(store)) == ({"live"}, [], 3)
 
 
@@ -161,14 +168,14 @@ def test_an_acknowledgement_during_pruning_is_not_mistaken_for_an_invalid_cursor
     tell_many(store, 3)
     level(store, "cache")
     harness.advance(LONG)
-    real = store.stream.head
+    real = as_observed(store).stream.head
 
     def head() -> int:
         found = real()
         (event,) = tell(store, deletion(4))
-        taken = store.consumers.lease("cache", "worker-2", timedelta(seconds=15))
+        taken = as_observed(store).consumers.lease("cache", "worker-2", timedelta(seconds=15))
         assert taken is not None
-        assert store.consumers.acknowledge(taken, read=3, sequence=event.sequence)
+        assert as_observed(store).consumers.acknowledge(taken, read=3, sequence=event.sequence)
         return found
 
     raced = with_calls(store, "stream", head=head)
@@ -190,7 +197,7 @@ def test_one_tick_prunes_everything_in_bounded_batches(harness: Harness) -> None
 def test_of_two_ticks_at_once_one_prunes(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     assert prune(harness) is not None
-    assert prune_lifecycle(harness.store, harness.runtime()) is None
+    assert prune_lifecycle(as_observed(harness.store), harness.runtime()) is None
 
 
 @pytest.mark.promise("L13")
@@ -201,16 +208,18 @@ def test_resolved_dead_letters_go_after_the_retention_and_unresolved_ones_stay_w
     taken = begun(store)
     first, second = tell_many(store, 2)
     for event in (first, second):
-        assert store.consumers.dead_letter(taken, event, read=event.sequence - 1, attempts=10, failure_class="KeyError")
+        assert as_observed(store).consumers.dead_letter(
+            taken, event, read=event.sequence - 1, attempts=10, failure_class="KeyError"
+        )
     harness.advance(LONG)
-    assert store.consumers.resolve("cache", first.event_id, "ann", "seen to")
+    assert as_observed(store).consumers.resolve("cache", first.event_id, "ann", "seen to")
     # It is its resolution that has to be old, not the letter.
     assert prune(harness) == Pruned(2, 0)
     harness.advance(LONG)
     assert prune(harness) == Pruned(0, 1)
-    (letter,) = store.consumers.letters()
+    (letter,) = as_observed(store).consumers.letters()
     assert (letter.event_id, letter.event, letter.state) == (second.event_id, second, LetterState.UNRESOLVED)
-    store.consumers.retire("cache", "ann", "")
+    as_observed(store).consumers.retire("cache", "ann", "")
     harness.advance(LONG)
     assert prune(harness) == Pruned(0, 1)
 
@@ -239,7 +248,7 @@ def test_one_failing_tenant_stops_no_other_and_a_store_outage_ends_pruning(
     harness.advance(LONG)
     asked: list[str] = []
 
-    def silent(name: str) -> TenantStore:
+    def silent(name: str) -> Tenant:
         def prune_it(*_: object) -> int:
             asked.append(name)
             raise TransientError("no answer")
@@ -264,15 +273,15 @@ def test_an_undecodable_consumer_stops_raises_one_alarm_and_waits_for_an_operato
     one = observer(cache) if able else observer(cache, reconcile=None)
     with caplog.at_level(logging.ERROR, "outbox.lifecycle"):
         for _ in range(3):
-            report = observe_lifecycle(store, runtime, one)
+            report = observe_lifecycle(as_observed(store), runtime, one)
             assert (report.poll, report.wait) == (Poll.STOPPED, None)
             harness.advance(timedelta(seconds=61))
     (record,) = caplog.records
     assert "does not decode" in record.getMessage()
     assert not cache.told
-    assert store.consumers.retire("cache", "ann", "broken")
-    store.consumers.register("cache", Start.BEGINNING, "ann")
-    assert observe_lifecycle(store, runtime, observer(cache)).reconciled
+    assert as_observed(store).consumers.retire("cache", "ann", "broken")
+    as_observed(store).consumers.register("cache", Start.BEGINNING, "ann")
+    assert observe_lifecycle(as_observed(store), runtime, observer(cache)).reconciled
 
 
 @pytest.mark.promise("L12")

@@ -18,14 +18,15 @@ from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.mongo.client import connect
-from outbox_core.engine.store.store import MongoStore
+from outbox_core.engine.store.audit import MongoAuditLog
+from outbox_core.engine.store.store import Store
 from outbox_core.feature_runtime import LifecycleListeners, Runtime
 from outbox_core.observers.consumers import Poll, Start
 from outbox_core.observers.poll import observe_lifecycle
 from outbox_core.observers.ticks import prune_lifecycle
 from tests.harness.base import ACME
 from tests.harness.lifecycle import tell_many
-from tests.harness.surroundings import KnownBots, new_runtime
+from tests.harness.surroundings import KnownBots, as_observed, new_runtime
 from tests.leaks import kept_for_the_session
 from tests.simulation.observing import Cache, cursor, delete, observer, put_cards, restore
 
@@ -34,8 +35,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.dev import EmbeddedMongo
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.observers.events import LifecycleEvent
-    from outbox_core.store import TenantStore
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
@@ -83,7 +84,7 @@ def test_numbers_that_eight_threads_are_given_have_no_gaps_and_are_in_the_order_
     def read() -> None:
         after = 0
         while after < len(cards):
-            page = store.stream.read_after(after, 1_000)
+            page = as_observed(store).stream.read_after(after, 1_000)
             pages.append((after, page.head, [entry.sequence for entry in page.entries]))
             after = max(after, page.head - 3)
             if page.head == len(cards):
@@ -100,7 +101,7 @@ def test_numbers_that_eight_threads_are_given_have_no_gaps_and_are_in_the_order_
     assert sorted(row["task_id"] for row in committed) == sorted(cards)
     times = [row["occurred_at"] for row in committed]
     assert times == sorted(times)
-    assert store.stream.head() == 48
+    assert as_observed(store).stream.head() == 48
     assert len(mongo_harness.raw("run_audit", tenant_id=ACME, code="task:deleted")) == 48
 
 
@@ -118,7 +119,7 @@ def _delete_each(url: str, name: str, cards: list[str], gate: Any, told: Any) ->
     """Be a process that deletes each card at the moment at which another one does."""
     limits, clock, notices = Limits(), SystemClock(), Notices()
     database = connect(url, name, limits)
-    store = MongoStore(database, limits, clock, SystemEntropy()).tenant(ACME)
+    store = Store(database, limits, clock, SystemEntropy()).tenant(ACME)
     runtime = new_runtime(clock=clock, entropy=SystemEntropy(), hints=Hints(), bots=KnownBots({}), listeners=notices)
     answers: list[datetime | None] = []
     for card_id in cards:
@@ -183,13 +184,13 @@ def test_deletions_of_one_card_within_a_millisecond_or_under_a_clock_that_steppe
     assert [row["deleted_at"] for row in rows if row["event_type"] == "task:restored"] == times[:-1]
 
 
-def poll_until(store: TenantStore, runtime: Runtime, cache: Cache, done: Callable[[], bool]) -> None:
+def poll_until(store: Tenant, runtime: Runtime, cache: Cache, done: Callable[[], bool]) -> None:
     """Poll as a process does that has nothing else to do."""
     one, clock = observer(cache), runtime.clock
     ends = clock.monotonic() + PATIENCE_S
     while not done():
         assert clock.monotonic() < ends
-        observe_lifecycle(store, runtime, one)
+        observe_lifecycle(as_observed(store), runtime, one)
 
 
 @pytest.mark.promise("L12", "L13")
@@ -206,13 +207,13 @@ def test_registrations_from_the_beginning_race_a_prune_of_the_whole_stream_and_m
         tell_many(store, 3)
         cache.cards = {"c1", "c2", "c3", "live"}
 
-        def join(store: TenantStore = store, cache: Cache = cache) -> None:
-            store.consumers.register("cache", Start.BEGINNING, "test")
+        def join(store: Tenant = store, cache: Cache = cache) -> None:
+            as_observed(store).consumers.register("cache", Start.BEGINNING, "test")
             poll_until(store, runtime, cache, lambda: cursor(store) == 3)
 
-        at_once(join, lambda: prune_lifecycle(harness.store, runtime))
+        at_once(join, lambda: prune_lifecycle(as_observed(harness.store), runtime))
         # The cards of these events are unknown, so what it was told it passed; all is accounted for either way.
-        audited = store.audit.rows()
+        audited = store.part(MongoAuditLog).rows()
         passed = sum(int(row.detail["count"]) for row in audited if "count" in row.detail)
         assert cache.reconciled or passed == 3, "read on silently"
         assert not cache.reconciled or cache.cards == {"live"}
@@ -230,7 +231,7 @@ def test_a_prune_and_deletions_during_a_polls_reads_give_neither_a_false_reconci
     runtime = surroundings(mongo_harness, lifecycle_retention=SOON, prune_tick=SOON, observe_batch=7)
     cards = [f"c{number}" for number in range(40)]
     put_cards(store, *cards)
-    store.consumers.register("cache", Start.BEGINNING, "test")
+    as_observed(store).consumers.register("cache", Start.BEGINNING, "test")
     cache, pruned = Cache(), list[int]()
 
     def finished() -> bool:
@@ -238,7 +239,7 @@ def test_a_prune_and_deletions_during_a_polls_reads_give_neither_a_false_reconci
 
     def prune() -> None:
         while not finished():
-            report = prune_lifecycle(harness.store, runtime)
+            report = prune_lifecycle(as_observed(harness.store), runtime)
             pruned.append(report.events if report else 0)
 
     at_once(
@@ -250,4 +251,4 @@ def test_a_prune_and_deletions_during_a_polls_reads_give_neither_a_false_reconci
     assert cache.reconciled == []
     assert [one.event.sequence for one in cache.told] == list(range(1, 41))
     assert sum(map(bool, pruned)) > 1, "no prune ran beside the polls"
-    assert observe_lifecycle(store, runtime, observer(cache)).poll is Poll.IDLE
+    assert observe_lifecycle(as_observed(store), runtime, observer(cache)).poll is Poll.IDLE

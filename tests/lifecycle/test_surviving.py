@@ -16,6 +16,7 @@ from outbox_core.observers.consumers import Poll
 from outbox_core.observers.delivery import ConsumerPoll
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.harness.surroundings import as_observed
 from tests.stores.postgres.deployment import Deployment, postgres_server
 from tests.waiting import wait_until
 
@@ -158,8 +159,8 @@ def test_a_second_consumer_stands_by_and_an_idle_lease_that_expires_is_no_attemp
             site.delete(f"c{number}")
             wait_until(lambda: len(first) == number and consumers.get("cache").lease_owner.endswith(":idle"))  # noqa: B023
         store = site.outbox.lifecycle.tenant("acme")
-        assert store.consumers.lease("cache", "another", timedelta(seconds=15)) is None
-    assert store.consumers.lease("cache", "killed:idle", timedelta(seconds=15))
+        assert as_observed(store).consumers.lease("cache", "another", timedelta(seconds=15)) is None
+    assert as_observed(store).consumers.lease("cache", "killed:idle", timedelta(seconds=15))
     site.delete("c4")
     assert standby.poll_once().poll is Poll.BUSY
     site.expire()
@@ -205,7 +206,7 @@ def test_a_follower_reconciles_after_an_exception_and_after_missed_events():
         with kit.outbox._own_followers._followers[0]._calling:
             delete_cards(kit.outbox, "pruned")
             kit.advance("1h")
-            kit.outbox.tenant("acme").stream.prune(2, timedelta(0), 10)
+            as_observed(kit.outbox.tenant("acme")).stream.prune(2, timedelta(0), 10)
         kit.drain_and_run_all()
         delete_cards(kit.outbox, "good")
         kit.drain_and_run_all()

@@ -15,8 +15,10 @@ from outbox_core import Run
 from outbox_core.boards.projectors import Projection
 from outbox_core.engine.model.effect import Attributes, Snapshot
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.manual.target import Target
 
 if TYPE_CHECKING:
@@ -59,7 +61,7 @@ def work(outbox: Outbox) -> None:
 
 
 def rows(outbox: Outbox) -> list[tuple[str, str | None, str | None]]:
-    found = outbox.tenant(T).effects.list(after="", limit=100)
+    found = outbox.tenant(T).part(MongoAdministeredEffects).list(after="", limit=100)
     return [(row["kind"], row["state"], row.get("outcome")) for row in found]
 
 
@@ -92,7 +94,7 @@ def moved(outbox: Outbox, model: Collection[dict[str, Any]], seq: int, column: s
         data={"title": "T"},
         trace={},
         occurred_at=None,
-        recorded_at=outbox.tenant(T).log.head().now,
+        recorded_at=outbox.tenant(T).part(MongoEventLog).head().now,
     )
     target = f"{model.database.name}.cards"
     return Projection(effect_id=f"t|e{seq}|#projection", tenant=T, event=event, board="b", target=target, attempt=1)
@@ -117,7 +119,7 @@ def test_a_board_that_is_bound_to_no_collection_dead_letters_its_moves_and_says_
     outbox.boards(T).bind("b", "mirror", "nonsense")
     outbox.boards(T).move_card("c", "doing")
     work(outbox)
-    (row,) = outbox.tenant(T).effects.list(after="", limit=10)
+    (row,) = outbox.tenant(T).part(MongoAdministeredEffects).list(after="", limit=10)
     assert (row["state"], row["last_error"]) == (
         "failed",
         "DefinitiveError: the board is bound to 'nonsense'; bind it to DATABASE.COLLECTION",
@@ -153,7 +155,7 @@ def test_a_card_is_labelled_by_its_title_once_and_that_launches_nothing(outbox: 
     work(outbox)
     assert rows(outbox) == [("launch", "done", "delivered")]
     boards.label_card("d", remove=["oil"], run_id="somebody")
-    event = outbox.tenant(T).log.get(["made"])["made"]
+    event = outbox.tenant(T).part(MongoEventLog).get(["made"])["made"]
     assert isinstance(event, Event)
     again = Run(effect_id="t|made|label", tenant=T, event=event, attempt=2)
     assert examples.bots.label_by_title(again, words=dict(rule.vars["words"])) == {"labels": ["hardware", "oil"]}
@@ -161,7 +163,7 @@ def test_a_card_is_labelled_by_its_title_once_and_that_launches_nothing(outbox: 
 
 
 def test_a_card_without_keywords_or_a_deleted_card_is_not_labelled(outbox: Outbox) -> None:
-    (event,) = [one for one in outbox.tenant(T).log.read_after(0, 10) if isinstance(one, Event)]
+    (event,) = [one for one in outbox.tenant(T).part(MongoEventLog).read_after(0, 10) if isinstance(one, Event)]
     run = Run(effect_id="t|x|y", tenant=T, event=event, attempt=1)
     assert examples.bots.label_by_title(run, words={"dryer": "x"}) == {"labels": []}
     outbox.boards(T).delete_card("c")

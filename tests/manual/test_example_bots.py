@@ -22,6 +22,7 @@ from outbox_core.events.subscriptions import Subscription
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -115,12 +116,12 @@ def slice_once(outbox: Outbox) -> None:
 
 def rows(outbox: Outbox) -> list[Mapping[str, Any]]:
     store = outbox.tenant("acme")
-    return [store.effects.get(row["_id"]) for row in store.effects.list()]
+    return [store.part(MongoAdministeredEffects).get(row["_id"]) for row in store.part(MongoAdministeredEffects).list()]
 
 
 def settled(outbox: Outbox) -> bool:
     slice_once(outbox)
-    return outbox.tenant("acme").effects.next_due() is None
+    return outbox.tenant("acme").part(MongoAdministeredEffects).next_due() is None
 
 
 @pytest.mark.promise("E37")

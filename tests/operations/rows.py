@@ -9,6 +9,7 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.store.effects_codec import task_document
 from outbox_core.events.append import new_event
 from outbox_core.events.staged_events import staging_calls
+from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.wiring import ProcessResources
 from tests.stores.mongo.profiling import profiled
 
@@ -37,7 +38,7 @@ def keys_read(harness, read):
 
 def stage(outbox, tenant, *event_ids):
     events = [new_event(outbox.runtime.entropy, type="order.placed", event_id=one) for one in event_ids]
-    outbox.tenant(tenant).staged.add(staging_calls(tenant, outbox.runtime, events))
+    outbox.tenant(tenant).part(MongoStagedEvents).add(staging_calls(tenant, outbox.runtime, events))
 
 
 def outbox_on(harness):

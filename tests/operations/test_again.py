@@ -5,6 +5,7 @@ from celery import chord
 from celery.app.task import Context
 
 from outbox_core import InvalidInputError, Match
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.tasks.headers import custom_headers
 
 pytestmark = pytest.mark.promise("E65")
@@ -63,7 +64,7 @@ def test_the_command_counts_asks_and_audits(kit, runs, cli):
     assert "1 task called again" in cli(*command, "--why=fixed", "--yes")
     (copy,) = kit.outbox.find_tasks(state="waiting", event="e17")
     assert (copy.subscription, copy.event_id) == ("bill", "e17")
-    (record,) = kit.outbox.tenant(copy.tenant_id).audit.rows(code="effect:called-again")
+    (record,) = kit.outbox.tenant(copy.tenant_id).part(MongoAuditLog).rows(code="effect:called-again")
     assert (record.why, record.detail["new_id"]) == ("fixed", copy.task_id)
     kit.run_to_the_end()
     assert "another --why" in cli(*command, "--why=fixed", "--yes")

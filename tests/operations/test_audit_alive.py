@@ -18,10 +18,13 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.operations.audit import NUMBERS, audit_tenant
 from outbox_core.operations.dead_letters import list_dead_letters, settle_dead_letters
 from outbox_core.operations.replay import RateLimiter, rematch_event
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import attributes, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
+from tests.harness.surroundings import as_observed
 from tests.harness.twin import TwinHarness
 from tests.simulation.audited import EVENTS, drained_again, lived, lived_before, runtime_of
 from tests.simulation.play import append, drain, drain_whole, run_whole
@@ -85,9 +88,9 @@ def test_effects_without_a_run_that_expired_before_they_were_looked_for_again_ar
     add_subscription(harness.acme, subscription("s"))
     append(harness.acme, runtime, "a", "b")
     drain_whole(harness.acme, runtime)
-    harness.acme.subscriptions.set_enabled("s", enabled=False)
+    harness.acme.part(MongoSubscriptions).set_enabled("s", enabled=False)
     run_whole(harness.acme, runtime)
-    harness.acme.subscriptions.set_enabled("s", enabled=True)
+    harness.acme.part(MongoSubscriptions).set_enabled("s", enabled=True)
     harness.advance(DONE_TTL - timedelta(minutes=30))
     if cursor == "lost":
         drained_again(harness, runtime, cursor=cursor)
@@ -113,10 +116,10 @@ def test_changes_during_an_audit_are_no_finding(harness: Harness) -> None:
     def live_on(event_ids: Sequence[str], document_ids: Sequence[str]) -> Sequence[CreatedEffect]:
         if not harness.raw("board_events", event_id="new-1"):
             append(harness.acme, runtime, *(f"new-{number}" for number in range(70)))
-            harness.acme.subscriptions.remove("things")
+            harness.acme.part(MongoSubscriptions).remove("things")
             drain_whole(harness.acme, runtime)
             run_whole(harness.acme, runtime)
-        return harness.acme.effects.made(event_ids, document_ids)
+        return harness.acme.part(MongoAdministeredEffects).made(event_ids, document_ids)
 
     report = audit_tenant(with_calls(harness.acme, "effects", made=live_on), harness.runtime())
     assert told(report) == []
@@ -133,7 +136,7 @@ def test_effects_of_an_uncommitted_batch_are_distinguished_from_forged_ones(harn
     dying = FaultyStore(harness.store, Fault("effects.materialize", When.AFTER))
     with pytest.raises(Death):
         drain(dying.tenant(ACME), runtime)
-    harness.acme.subscriptions.remove("short-lived")
+    harness.acme.part(MongoSubscriptions).remove("short-lived")
     drain_whole(harness.acme, runtime)
     report = audited(harness)
     assert told(report) == []
@@ -147,14 +150,16 @@ def test_dead_events_that_an_operator_settled_are_no_finding(harness: Harness) -
     lived_before(harness)
     runtime, said = runtime_of(harness), OperatorRequest(by="ann", why="mended", operation="op-1")
     harness.change("board_events", join_key(ACME, "poison"), **attributes(type="mended").document())
-    harness.acme.subscriptions.add(subscription("new", types=("mended",)))
+    harness.acme.part(MongoSubscriptions).add(subscription("new", types=("mended",)))
     letters = {
         letter.event_id: letter
-        for letter in list_dead_letters(harness.acme, DeadFilter(kinds=frozenset({LetterKind.EVENT}))).letters
+        for letter in list_dead_letters(
+            as_observed(harness.acme), DeadFilter(kinds=frozenset({LetterKind.EVENT}))
+        ).letters
     }
     assert rematch_event(harness.acme, runtime, letters["poison"], said).rows == 1
     for settling, left in ((Settling.DISCARD, [letters[""]]), (Settling.REPLAY, DeadFilter(until=harness.now()))):
-        settle_dead_letters(harness.acme, runtime, settling, said, left, limiter=RateLimiter(runtime, 100))
+        settle_dead_letters(as_observed(harness.acme), runtime, settling, said, left, limiter=RateLimiter(runtime, 100))
     run_whole(harness.acme, runtime)
     report = audited(harness)
     assert told(report) == []
@@ -308,12 +313,12 @@ def _take(harness: TwinHarness, number: int, step: str, one: object, other: obje
         case "append":
             append(store, runtime, f"e{number}", type=one, labels=other)
         case "rule":
-            store.subscriptions.remove(f"s{one}")
+            store.part(MongoSubscriptions).remove(f"s{one}")
             types = (other,) if other else ()
             add_subscription(store, subscription(f"s{one}", types=types, paused=number % 3 == 0))
         case "disable":
-            if f"s{one}" in store.subscriptions.get([f"s{one}"]):
-                store.subscriptions.set_enabled(f"s{one}", enabled=False)
+            if f"s{one}" in store.part(MongoSubscriptions).get([f"s{one}"]):
+                store.part(MongoSubscriptions).set_enabled(f"s{one}", enabled=False)
         case "drain":
             drain(store, runtime_of(harness, event_batch=one))
         case _:

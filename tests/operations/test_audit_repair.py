@@ -10,9 +10,13 @@ import pytest
 from outbox_core.common.ids import join_key
 from outbox_core.engine.model.dead_letters import REPAIRED
 from outbox_core.engine.model.operator_request import OperatorRequest
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import TransientError, UnclearCommitError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.audit.report import Repair
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
@@ -49,7 +53,9 @@ def test_a_missing_effect_is_recreated_once_is_audited_and_runs(harness: Harness
         "why": "rows are gone",
         "operation": "op-1",
     }
-    told = [(row.code, row.subject, row.by, row.why, dict(row.detail)) for row in harness.acme.audit.rows()]
+    told = [
+        (row.code, row.subject, row.by, row.why, dict(row.detail)) for row in harness.acme.part(MongoAuditLog).rows()
+    ]
     assert sorted(told) == [
         (REPAIRED, effect_id, "ann", "rows are gone", {"event_id": event_id, "seq": seq, "operation": "op-1"})
         for effect_id, event_id, seq in ((E1, "e1", 1), (E2, "e2", 2))
@@ -84,7 +90,7 @@ def test_two_concurrent_repairs_create_each_effect_once(harness: Harness) -> Non
     def restore(*given: object) -> object:
         if not seconds:
             seconds.append(repaired(harness, other))
-        return harness.acme.effects.restore(*given)
+        return harness.acme.part(MongoAdministeredEffects).restore(*given)
 
     first = repair_tenant(with_calls(harness.acme, "effects", restore=restore), harness.runtime(), SAID)
     assert (first.repairs, seconds[0].repairs) == ({E1: Repair.THERE}, {E1: Repair.MADE})
@@ -105,7 +111,7 @@ def test_a_finished_launch_whose_effect_is_made_again_is_recognised(harness: Har
             harness.put_raw("trigger_effects", row)
             run_whole(harness.acme, runtime)
             gone(harness, E1)
-        return harness.acme.log.get(event_ids)
+        return harness.acme.part(MongoEventLog).get(event_ids)
 
     report = repair_tenant(with_calls(harness.acme, "log", get=log_get), harness.runtime(), SAID)
     assert report.repairs == {E1: Repair.MADE}
@@ -118,8 +124,8 @@ def test_a_finished_launch_whose_effect_is_made_again_is_recognised(harness: Har
 def test_an_effect_waits_where_its_subscription_is_paused_now(harness: Harness) -> None:
     pending(harness, "e1")
     gone(harness, E1)
-    harness.acme.subscriptions.remove("s")
-    harness.acme.subscriptions.add(subscription("s", paused=True))
+    harness.acme.part(MongoSubscriptions).remove("s")
+    harness.acme.part(MongoSubscriptions).add(subscription("s", paused=True))
     assert repaired(harness).repairs == {E1: Repair.MADE}
     assert harness.row(E1)["state"] == "paused"
     assert harness.hints.sent == []
@@ -129,7 +135,7 @@ def test_an_effect_waits_where_its_subscription_is_paused_now(harness: Harness) 
 def test_an_effect_whose_subscription_is_gone_is_made_and_dropped_with_its_reason(harness: Harness) -> None:
     runtime, _ran = pending(harness, "e1")
     gone(harness, E1)
-    harness.acme.subscriptions.remove("s")
+    harness.acme.part(MongoSubscriptions).remove("s")
     assert repaired(harness).proven
     run_whole(harness.acme, runtime)
     assert harness.row(E1)["outcome"] == "subscription_not_found"
@@ -148,7 +154,7 @@ def test_nothing_is_made_for_a_card_that_is_gone(harness: Harness) -> None:
         "acme|move|once": Repair.CARD_GONE,
     }
     assert (report.mended, report.proven) == (1, False)
-    assert {row.subject for row in harness.acme.audit.rows(code=REPAIRED)} == {"acme|e3|waits"}
+    assert {row.subject for row in harness.acme.part(MongoAuditLog).rows(code=REPAIRED)} == {"acme|e3|waits"}
 
 
 @pytest.mark.long
@@ -224,7 +230,7 @@ def test_a_discarded_effect_is_not_recreated(harness: Harness) -> None:
     pending(harness, "e1")
     harness.change("trigger_effects", E1, state="failed", updated_at=harness.now())
     with harness.acme.transactions.begin() as transaction:
-        assert harness.acme.effects.discard(transaction, [E1], SAID) == {E1}
+        assert harness.acme.part(MongoAdministeredEffects).discard(transaction, [E1], SAID) == {E1}
         transaction.commit()
     gone(harness, E1)
     report = repaired(harness)
@@ -248,13 +254,13 @@ def test_a_repair_that_dies_leaves_effects_and_their_audit_or_neither(harness: H
     with pytest.raises(Death):
         repair_tenant(dying.tenant(ACME), harness.runtime(), SAID)
     assert dying.struck
-    rows, audits = harness.raw("trigger_effects"), harness.acme.audit.rows(code=REPAIRED)
+    rows, audits = harness.raw("trigger_effects"), harness.acme.part(MongoAuditLog).rows(code=REPAIRED)
     assert len(rows) == len(audits)
     committed = (call, when) == ("transaction.commit", When.AFTER)
     assert len(rows) == (2 if committed else 0)
     again = repaired(harness, OperatorRequest(by="bob", why="it died", operation="op-2"))
     assert again.proven
-    assert len(harness.raw("trigger_effects")) == len(harness.acme.audit.rows(code=REPAIRED)) == 2
+    assert len(harness.raw("trigger_effects")) == len(harness.acme.part(MongoAuditLog).rows(code=REPAIRED)) == 2
 
 
 @pytest.mark.promise("O03")
@@ -268,7 +274,7 @@ def test_a_repair_retries_after_a_lost_response(harness: Harness, when: When, ca
     report = repair_tenant(flaky.tenant(ACME), harness.runtime(), SAID)
     assert flaky.struck
     assert report.repairs == {E1: Repair.MADE, E2: Repair.MADE}
-    assert len(harness.acme.audit.rows(code=REPAIRED)) == 2
+    assert len(harness.acme.part(MongoAuditLog).rows(code=REPAIRED)) == 2
 
 
 @pytest.mark.long

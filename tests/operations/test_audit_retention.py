@@ -9,9 +9,12 @@ import pytest
 from outbox_core import ConfigurationError, Outbox, Start
 from outbox_core.common.limits import DONE_TTL, Limits
 from outbox_core.engine.run.pruning import Pass
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.observers.ticks import prune_audit
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.settings import Settings, load_settings
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from tests.harness.surroundings import as_observed
 from tests.operations.missing_rows import E1, SAID, gone, pending
 
 pytestmark = pytest.mark.promise("O15")
@@ -20,12 +23,12 @@ DAY = timedelta(days=1)
 
 def prune(harness):
     runtime = replace(harness.runtime(), limits=Limits(prune_batch=2))
-    prune_audit(harness.store, runtime, Pass("lifecycle.audit"), DONE_TTL)
+    prune_audit(as_observed(harness.store), runtime, Pass("lifecycle.audit"), DONE_TTL)
 
 
 def register(harness, tenant, *names):
     for name in names:
-        harness.store.tenant(tenant).consumers.register(name, Start.BEGINNING, "ann")
+        as_observed(harness.store.tenant(tenant)).consumers.register(name, Start.BEGINNING, "ann")
 
 
 def test_only_old_records_are_pruned_in_batches(harness):
@@ -43,14 +46,14 @@ def test_only_old_records_are_pruned_in_batches(harness):
 
 
 def test_records_written_after_pruning_get_new_keys(harness):
-    consumers = harness.acme.consumers
+    consumers = as_observed(harness.acme).consumers
     register(harness, "acme", "a", "b")
     harness.advance(8 * DAY)
     for _ in range(2):
         consumers.retire("a", "ann", "")
         register(harness, "acme", "a")
         prune(harness)
-    assert len(harness.acme.audit.rows()) == 4
+    assert len(harness.acme.part(MongoAuditLog).rows()) == 4
 
 
 @pytest.mark.parametrize(("age", "counted"), [(6 * DAY, "settled"), (DONE_TTL + timedelta(minutes=1), "left")])
@@ -58,7 +61,7 @@ def test_the_shortest_retention_does_not_bring_back_a_discarded_effect(harness, 
     pending(harness, "e1")
     harness.change("trigger_effects", E1, state="failed", updated_at=harness.now())
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.effects.discard(transaction, [E1], SAID)
+        harness.acme.part(MongoAdministeredEffects).discard(transaction, [E1], SAID)
         transaction.commit()
     gone(harness, E1)
     harness.advance(age)
@@ -74,7 +77,7 @@ def test_nothing_is_pruned_unless_it_is_set_and_pauses_stay(mongo_harness, mongo
     with closing(Outbox.from_settings(settings)) as outbox:
         outbox.pause_bot("bot", by="ann", why="upgrade")
         register(mongo_harness, "acme", "a")
-        assert mongo_harness.store.maintenance.audit_tenants("", 10) == ["*", "acme"]
+        assert as_observed(mongo_harness.store).maintenance.audit_tenants("", 10) == ["*", "acme"]
         mongo_harness.advance(8 * DAY)
         outbox.prune_more("lifecycle.audit", None, ["*"])
         assert len(mongo_harness.raw("run_audit")) == (left or 1)

@@ -9,6 +9,7 @@ import pytest
 
 from outbox_core.common.ids import join_key
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.audit import audit_tenant
 from tests.harness.base import ACME
 from tests.simulation.audited import EVENTS, drained_again, lived, lived_before, runtime_of
@@ -124,7 +125,7 @@ def _forged(event_id: str, sub_id: str, /, **fields: object) -> Tamper:
 
 def _forged_under_poison(harness: Harness) -> None:
     """Put a launch in under a dead event that nobody had matched again, with the event's own attributes."""
-    (event,) = harness.acme.log.get(["poison"]).values()
+    (event,) = harness.acme.part(MongoEventLog).get(["poison"]).values()
     assert isinstance(event, Event)
     _forged("poison", "never", seq=event.seq, attributes=event.attributes.document())(harness)
 
@@ -144,7 +145,7 @@ def _void(harness: Harness) -> None:
     """Put a tombstone in an event's place."""
     (event,) = harness.raw("board_events", event_id="e2")
     harness.remove_raw("board_events", event["_id"])
-    assert harness.acme.log.fill([event["seq"]]) == 1
+    assert harness.acme.part(MongoEventLog).fill([event["seq"]]) == 1
 
 
 ELSEWHERE = {"source": "app", "type": "thing", "repo": "another"}

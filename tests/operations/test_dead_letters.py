@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.engine.model.dead_letters import (
     DeadFilter,
@@ -39,10 +40,12 @@ from outbox_core.operations.dead_letters import (
 )
 from outbox_core.operations.replay import RateLimiter, rematch_event
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Fault, FaultyStore, When, transient_at, with_calls
 from tests.harness.lifecycle import parked
+from tests.harness.surroundings import as_observed
 from tests.harness.twin import TwinHarness
 from tests.simulation.audited import OVERSIZED
 from tests.simulation.observing import Cache, observer, poll_to_rest, watched
@@ -51,8 +54,8 @@ from tests.simulation.play import append, drain_whole, rows_of, run_whole, until
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Run
     from tests.harness.base import Harness
 
@@ -86,7 +89,7 @@ def failed(harness: Harness, count: int, **limits: Any) -> tuple[Runtime, Machin
     append(harness.acme, runtime, *(f"e{number}" for number in range(1, count + 1)))
     drain_whole(harness.acme, runtime)
     run_whole(harness.acme, runtime)
-    assert harness.acme.effects.counts() == {"failed": count}
+    assert harness.acme.part(MongoAdministeredEffects).counts() == {"failed": count}
     harness.hints.sent.clear()
     return runtime, machine
 
@@ -98,12 +101,18 @@ def settle(
     *,
     asked: DeadFilter = FOREVER,
     said: OperatorRequest = SAID,
-    store: TenantStore | None = None,
+    store: Tenant | None = None,
     rate: int = 10_000,
     tell: Any = None,
 ) -> SettleReport:
     return settle_dead_letters(
-        store or harness.acme, runtime, settling, said, asked, limiter=RateLimiter(runtime, rate), progress=tell
+        as_observed(store or harness.acme),
+        runtime,
+        settling,
+        said,
+        asked,
+        limiter=RateLimiter(runtime, rate),
+        progress=tell,
     )
 
 
@@ -122,7 +131,7 @@ def gave_up(harness: Harness, runtime: Runtime, count: int) -> list[str]:
     cards = watched(harness.acme, runtime, count)
     poll_to_rest(harness, harness.acme, runtime, observer(Cache(*cards)))
     harness.hints.sent.clear()
-    return [letter.event_id for letter in harness.acme.consumers.letters()]
+    return [letter.event_id for letter in as_observed(harness.acme).consumers.letters()]
 
 
 def edges(row: Any) -> list[str]:
@@ -206,11 +215,13 @@ def test_of_two_operators_at_once_each_dead_letter_is_settled_by_one(harness: Ha
     seconds: list[SettleReport] = []
 
     def dead(*given: Any, **named: Any) -> object:
-        page = harness.acme.effects.dead(*given, **named)
+        page = harness.acme.part(MongoAdministeredEffects).dead(*given, **named)
         if not seconds:
-            theirs = [whole_letter(harness.store, f"acme|e{number}|s").letter for number in (2, 3)]
+            theirs = [whole_letter(as_observed(harness.store), f"acme|e{number}|s").letter for number in (2, 3)]
             seconds.append(
-                settle_dead_letters(harness.acme, runtime, settling, OTHER, theirs, limiter=RateLimiter(runtime, 50))
+                settle_dead_letters(
+                    as_observed(harness.acme), runtime, settling, OTHER, theirs, limiter=RateLimiter(runtime, 50)
+                )
             )
         return page
 
@@ -232,13 +243,13 @@ def test_a_dead_letter_that_is_replayed_and_fails_again_after_being_listed_is_le
     theirs: list[SettleReport] = []
 
     def dead(*given: Any, **named: Any) -> object:
-        page = harness.acme.consumers.dead(*given, **named)
+        page = as_observed(harness.acme).consumers.dead(*given, **named)
         if not theirs:
             later(harness)
             theirs.append(settle(harness, runtime, said=OTHER))
             later(harness)
             run_whole(harness.acme, runtime)
-            assert observe_lifecycle(harness.acme, runtime, observer(Cache("c1"))).failed == 1
+            assert observe_lifecycle(as_observed(harness.acme), runtime, observer(Cache("c1"))).failed == 1
         return page
 
     asked, store = from_now(harness), with_calls(harness.acme, "consumers", dead=dead)
@@ -246,7 +257,7 @@ def test_a_dead_letter_that_is_replayed_and_fails_again_after_being_listed_is_le
     assert (first.settled, first.taken, theirs[0].settled) == (0, 5, 5)
     assert {row["by"] for row in harness.raw("run_audit", code="dead-letter:replayed")} == {"bob"}
     assert {tuple(edges(row)) for row in harness.raw("trigger_effects")} == {("fail", "replay", "fail")}
-    assert [letter.state for letter in harness.acme.consumers.letters()] == ["unresolved"]
+    assert [letter.state for letter in as_observed(harness.acme).consumers.letters()] == ["unresolved"]
 
 
 @pytest.mark.promise("O01")
@@ -255,7 +266,7 @@ def test_the_rate_applies_to_the_whole_command_and_does_not_catch_up_after_a_del
     runtime = harness.runtime()
     for tenant in (harness.acme, harness.other):
         parked(tenant, 2)
-    every, began = DeadLetters(harness.store, runtime, None, dead_filter()), runtime.clock.monotonic()
+    every, began = DeadLetters(as_observed(harness.store), runtime, None, dead_filter()), runtime.clock.monotonic()
     moments: list[float] = []
 
     def tell(report: SettleReport) -> None:
@@ -274,7 +285,7 @@ def test_paging_ends_with_a_time_more_precise_than_stored_times(harness: Harness
     for number in (1, 2, 3):
         harness.change("trigger_effects", f"acme|e{number}|s", updated_at=moment)
     asked = dead_filter(since=moment + timedelta(microseconds=500))
-    letters = DeadLetters(harness.store, runtime, ACME, asked)
+    letters = DeadLetters(as_observed(harness.store), runtime, ACME, asked)
     first = letters.page(limit=2)
     assert [one.event_id for one in first.letters] == ["e1", "e2"]
     assert [one.event_id for one in letters.page(limit=2, after=first.next_after).letters] == ["e3"]
@@ -283,7 +294,9 @@ def test_paging_ends_with_a_time_more_precise_than_stored_times(harness: Harness
 @pytest.mark.promise("O01")
 def test_a_future_end_time_replays_no_dead_letter_twice(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
-    letters = DeadLetters(harness.store, runtime, ACME, dead_filter(until=datetime(2100, 1, 1, tzinfo=UTC)))
+    letters = DeadLetters(
+        as_observed(harness.store), runtime, ACME, dead_filter(until=datetime(2100, 1, 1, tzinfo=UTC))
+    )
 
     def fails_again(_report: SettleReport) -> None:
         later(harness)
@@ -304,7 +317,7 @@ def test_a_retrying_effect_is_not_a_dead_letter(harness: Harness) -> None:
     run_slice(harness.acme, runtime)
     assert edges(harness.row("acme|e1|s")) == ["retry"]
     with pytest.raises(LetterNotFoundError, match="never was a dead letter"):
-        whole_letter(harness.store, "acme|e1|s")
+        whole_letter(as_observed(harness.store), "acme|e1|s")
 
 
 @pytest.mark.promise("O01")
@@ -342,7 +355,7 @@ def test_a_refused_effect_does_not_block_the_rest_of_its_page(harness: Harness) 
     def replay(transaction: Any, keys: Sequence[str], said: OperatorRequest, **more: Any) -> object:
         if "acme|e2|s" in keys:
             raise UnstorableRowError("it is too large")
-        return harness.acme.effects.replay(transaction, keys, said, **more)
+        return harness.acme.part(MongoAdministeredEffects).replay(transaction, keys, said, **more)
 
     report = settle(harness, runtime, store=with_calls(harness.acme, "effects", replay=replay))
     assert (report.settled, report.failed, dict(report.failures)) == (2, 1, {"acme|e2|s": "it is too large"})
@@ -413,7 +426,9 @@ def test_a_dead_event_whose_card_is_gone_creates_no_effect(harness: Harness) -> 
     """As in a drain: the card must still stand."""
     store = harness.acme
     with store.transactions.begin() as transaction:
-        store.cards.put(Card(tenant_id=ACME, card_id="c1", state="todo", deleted_at=harness.now()), transaction)
+        store.part(MongoCards).put(
+            Card(tenant_id=ACME, card_id="c1", state="todo", deleted_at=harness.now()), transaction
+        )
         transaction.commit()
     runtime = unreadable(harness, "broken", source="board", subject="c1")
     harness.change("board_events", join_key(ACME, "broken"), type="thing")
@@ -463,7 +478,7 @@ def test_an_response_lost_while_an_event_is_matched_again_loses_and_doubles_noth
     runtime = unreadable(harness, "broken")
     harness.change("board_events", join_key(ACME, "broken"), type="thing")
     faulty = FaultyStore(harness.store, transient_at(call, when))
-    letter = whole_letter(harness.store, BROKEN).letter
+    letter = whole_letter(as_observed(harness.store), BROKEN).letter
     became = rematch_event(faulty.tenant(ACME), runtime, letter, SAID)
     assert faulty.struck
     # A row whose making was never answered for is there, and counted by nobody.
@@ -481,7 +496,7 @@ def test_an_response_lost_while_an_event_is_matched_again_loses_and_doubles_noth
 def test_a_delivery_is_a_dead_letter_like_any_other(harness: Harness) -> None:
     runtime, _ = failed(harness, 1)
     event_id, second = gave_up(harness, runtime, 2)
-    page = list_dead_letters(harness.acme, FOREVER)
+    page = list_dead_letters(as_observed(harness.acme), FOREVER)
     assert [letter.kind for letter in page.letters] == [EFFECT, DELIVERY, DELIVERY]
     letter = page.letters[1]
     assert (letter.consumer_id, letter.event_id, letter.error_class) == ("cache", event_id, "ValueError")
@@ -489,14 +504,14 @@ def test_a_delivery_is_a_dead_letter_like_any_other(harness: Harness) -> None:
     asked = replace(FOREVER, consumer_id="cache")
     assert settle(harness, runtime, asked=asked).settled == 2
     assert ("wake", ACME, None) in harness.hints.sent
-    assert harness.acme.consumers.letter("cache", event_id).state == "replaying"
+    assert as_observed(harness.acme).consumers.letter("cache", event_id).state == "replaying"
     assert harness.row("acme|e1|s")["state"] == "failed"
     cache = Cache()
     poll_to_rest(harness, harness.acme, runtime, observer(cache))
     assert [one.event.event_id for one in cache.told] == [event_id, second]
-    whole = whole_letter(harness.store, letter.letter_id)
+    whole = whole_letter(as_observed(harness.store), letter.letter_id)
     assert (whole.dead, whole.state, whole.letter.replays) == (False, "resolved", 1)
-    assert list_dead_letters(harness.acme, asked).letters == []
+    assert list_dead_letters(as_observed(harness.acme), asked).letters == []
 
 
 @pytest.mark.promise("O01", "L11")
@@ -507,8 +522,8 @@ def test_a_delivery_that_fails_again_waits_for_the_next_command(harness: Harness
     deliveries = replace(asked, kinds=frozenset({DELIVERY}))
     assert settle(harness, runtime, asked=deliveries).settled == 1
     later(harness)
-    assert observe_lifecycle(harness.acme, runtime, observer(Cache("c1"))).failed == 1
-    assert harness.acme.consumers.letter("cache", event_id).state == "unresolved"
+    assert observe_lifecycle(as_observed(harness.acme), runtime, observer(Cache("c1"))).failed == 1
+    assert as_observed(harness.acme).consumers.letter("cache", event_id).state == "unresolved"
     assert settle(harness, runtime, asked=asked, said=OTHER).settled == 1, "the effect alone"
     later(harness)
     assert settle(harness, runtime, asked=from_now(harness), said=OTHER).settled == 1
@@ -519,12 +534,14 @@ def test_a_discarded_delivery_is_resolved_and_one_whose_consumer_is_gone_says_wh
     runtime, _ = failed(harness, 1)
     _, (first, second) = parked(harness.acme, 2)
     asked = replace(FOREVER, kinds=frozenset({DELIVERY}))
-    letters = list_dead_letters(harness.acme, asked).letters
+    letters = list_dead_letters(as_observed(harness.acme), asked).letters
     assert (
-        settle_dead_letters(harness.acme, runtime, DISCARD, SAID, letters[:1], limiter=RateLimiter(runtime, 9)).settled
+        settle_dead_letters(
+            as_observed(harness.acme), runtime, DISCARD, SAID, letters[:1], limiter=RateLimiter(runtime, 9)
+        ).settled
         == 1
     )
-    assert harness.acme.consumers.letter("cache", first).settled_by == "ann"
+    assert as_observed(harness.acme).consumers.letter("cache", first).settled_by == "ann"
     harness.remove_raw("lifecycle_consumer_cursors", "acme|cache")
     report = settle(harness, runtime, asked=asked)
     assert report.failures == {letters[1].letter_id: "tenant acme has no consumer 'cache'"}
@@ -540,7 +557,7 @@ def test_dead_letters_of_all_kinds_and_tenants_come_in_pages_in_one_order(harnes
     runtime, _ = failed(harness, 3)
     parked(harness.acme, 3)
     parked(harness.other, 2)
-    every = DeadLetters(harness.store, runtime, None, dead_filter())
+    every = DeadLetters(as_observed(harness.store), runtime, None, dead_filter())
     whole = [letter.letter_id for letter in every]
     assert len(whole) == len(set(whole)) == 8
     assert [letter.tenant_id for letter in every] == ["acme"] * 6 + ["other"] * 2
@@ -556,7 +573,7 @@ def test_dead_letters_of_all_kinds_and_tenants_come_in_pages_in_one_order(harnes
             if not after:
                 break
         assert walked == whole
-    assert len(list(DeadLetters(harness.store, runtime, "other", dead_filter()))) == 2
+    assert len(list(DeadLetters(as_observed(harness.store), runtime, "other", dead_filter()))) == 2
     with pytest.raises(InvalidInputError, match="not a valid pagination cursor"):
         every.page(after="acme@yesterday")
     counted = every.count()
@@ -570,7 +587,7 @@ def test_a_dry_run_writes_nothing_and_says_how_many_and_the_replay_does_as_many(
     runtime, _ = failed(harness, 3)
     parked(harness.other, 2)
     before = [harness.raw(name) for name in ("trigger_effects", "run_audit", "lifecycle_dead_letters")]
-    every = DeadLetters(harness.store, runtime, None, dead_filter())
+    every = DeadLetters(as_observed(harness.store), runtime, None, dead_filter())
     seen: list[int] = []
     told = every.replay(by="ann", why="mended", dry_run=True, progress=lambda report: seen.append(report.seen))
     assert (told.settled, seen) == (5, [])
@@ -588,23 +605,27 @@ def test_named_dead_letters_are_settled_and_one_that_is_not_there_stops_all_befo
     delivery = delivery_letter_id("other", "cache", event_id)
     ids = ["acme|e1|s", delivery, "acme|e1|s"]
     with pytest.raises(LetterNotFoundError):
-        settle_letters(harness.store, runtime, REPLAY, [*ids, "acme|none|s"], by="ann", why="mended", rate=50)
+        settle_letters(
+            as_observed(harness.store), runtime, REPLAY, [*ids, "acme|none|s"], by="ann", why="mended", rate=50
+        )
     assert harness.row("acme|e1|s")["state"] == "failed"
-    assert settle_letters(harness.store, runtime, REPLAY, ids, by="ann", why="mended", rate=50).settled == 2
-    again = settle_letters(harness.store, runtime, REPLAY, ids, by="ann", why="mended", rate=50)
+    assert (
+        settle_letters(as_observed(harness.store), runtime, REPLAY, ids, by="ann", why="mended", rate=50).settled == 2
+    )
+    again = settle_letters(as_observed(harness.store), runtime, REPLAY, ids, by="ann", why="mended", rate=50)
     assert (again.settled, again.taken) == (0, 2)
-    whole = whole_letter(harness.store, "acme|e1|s")
+    whole = whole_letter(as_observed(harness.store), "acme|e1|s")
     assert (whole.dead, whole.state, whole.letter.replays) == (False, "pending", 1)
     assert whole.row is not None
     assert whole.row["run"]["error"] == "DefinitiveError: no luck with e1"
-    assert whole_letter(harness.store, "acme|e2|s").dead
+    assert whole_letter(as_observed(harness.store), "acme|e2|s").dead
 
 
 @pytest.mark.promise("O01", "O06")
 @pytest.mark.parametrize("letter_id", ["", "acme", "acme|e1", "a b|e1|s", 7])
 def test_an_invalid_dead_letter_id_is_refused(harness: Harness, letter_id: Any) -> None:
     with pytest.raises(InvalidInputError):
-        whole_letter(harness.store, letter_id)
+        whole_letter(as_observed(harness.store), letter_id)
 
 
 @pytest.mark.promise("O01", "O06")
@@ -624,13 +645,17 @@ def test_an_invalid_dead_letter_id_is_refused(harness: Harness, letter_id: Any) 
 )
 def test_a_request_without_an_operator_and_a_reason_changes_nothing(harness: Harness, wrong: dict[str, Any]) -> None:
     runtime, _ = failed(harness, 1)
-    letters = DeadLetters(harness.store, runtime, ACME, dead_filter())
+    letters = DeadLetters(as_observed(harness.store), runtime, ACME, dead_filter())
     for settle_them in (letters.replay, letters.discard):
         with pytest.raises(InvalidInputError):
             settle_them(**{"by": "ann", "why": "mended", **wrong})
     with pytest.raises(InvalidInputError):
         settle_letters(
-            harness.store, runtime, REPLAY, ["acme|e1|s"], **{"by": "ann", "why": "mended", "rate": 50, **wrong}
+            as_observed(harness.store),
+            runtime,
+            REPLAY,
+            ["acme|e1|s"],
+            **{"by": "ann", "why": "mended", "rate": 50, **wrong},
         )
     assert harness.row("acme|e1|s")["state"] == "failed"
 

@@ -8,6 +8,7 @@ from outbox_core import InvalidInputError, Outbox
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.states import State
 from outbox_core.operations import listing as timeline
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from tests.harness.examples import claim
@@ -92,7 +93,7 @@ def test_only_a_waiting_effect_is_cancelled_or_made_due(harness, outbox):
 
 
 def test_activity_counts_runs_and_keeps_the_last_failures(harness, outbox):
-    meters = StoredMeters(lambda: harness.store.metrics, harness.clock, every_s=None)
+    meters = StoredMeters(lambda: harness.store.part(MongoMetricsStore), harness.clock, every_s=None)
     object.__setattr__(outbox.runtime, "meters", meters)
     object.__setattr__(outbox.runtime, "bots", harness.runtime({"bot": lambda run: 1 / (run.event.seq < 4)}).bots)
     outbox.subscribe("acme", "s", "bot")

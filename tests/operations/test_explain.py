@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.pauses.scopes import Pause, PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
@@ -20,6 +21,7 @@ from outbox_core.errors import (
     RetryLater,
     SubscriptionNotFoundError,
 )
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.store.model import JOURNAL_ITEMS
 from outbox_core.events.subscriptions import Term
 from outbox_core.operations.explain import explain
@@ -32,7 +34,9 @@ from outbox_core.operations.explain.model import (
     SubscriptionExplanation,
 )
 from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import claim, subscription
 from tests.harness.faults import with_calls
 from tests.simulation.audited import EVENTS, OVERSIZED, lived
@@ -83,7 +87,10 @@ def of_effect(harness: Harness, effect_id: str) -> EffectExplanation:
 def _settled(harness: Harness, what: str, why: str) -> None:
     """Replay or discard the row of event e1, as an operator does."""
     with harness.acme.transactions.begin() as transaction:
-        call = {"replay": harness.acme.effects.replay, "discard": harness.acme.effects.discard}[what]
+        call = {
+            "replay": harness.acme.part(MongoAdministeredEffects).replay,
+            "discard": harness.acme.part(MongoAdministeredEffects).discard,
+        }[what]
         assert call(transaction, ["acme|e1|sub"], OperatorRequest(by="ann", why=why, operation=what)) == {"acme|e1|sub"}
         transaction.commit()
 
@@ -176,7 +183,7 @@ class TestMismatches:
 
     def test_a_number_that_never_held_an_event(self, harness: Harness) -> None:
         runtime = harness.runtime()
-        harness.acme.log.fill([harness.acme.log.allocate(1).first_seq])
+        harness.acme.part(MongoEventLog).fill([harness.acme.part(MongoEventLog).allocate(1).first_seq])
         drain_whole(harness.acme, runtime)
         found = of_event(harness, 1)
         assert found.verdict == ("did not fire: there is no event: the sequence number was allocated but never used")
@@ -222,7 +229,7 @@ class TestEarlierSubscriptionVersions:
         add_subscription(store, subscription(types=("thing",), vars={"token": "hush"}))
         drained(harness)
         before = one(of_event(harness, "e1").rules)
-        store.subscriptions.remove("sub")
+        store.part(MongoSubscriptions).remove("sub")
         harness.advance(timedelta(minutes=1))
         add_subscription(store, subscription(types=("other",), bot_id="another", vars={"token": "whisper"}))
         found = of_event(harness, "e1")
@@ -240,8 +247,8 @@ class TestEarlierSubscriptionVersions:
         for sub_id in ("kept", "gone", "off"):
             add_subscription(harness.acme, subscription(sub_id))
         drained(harness)
-        harness.acme.subscriptions.remove("gone")
-        harness.acme.subscriptions.set_enabled("off", enabled=False)
+        harness.acme.part(MongoSubscriptions).remove("gone")
+        harness.acme.part(MongoSubscriptions).set_enabled("off", enabled=False)
         found = of_event(harness, "e1")
         assert {rule.sub_id: (rule.verdict, rule.since) for rule in found.rules} == {
             "kept": (MatchOutcome.MATCHED, ()),
@@ -255,7 +262,7 @@ class TestEarlierSubscriptionVersions:
 
     def test_a_subscription_that_was_made_later_or_was_disabled_then(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription("off"))
-        harness.acme.subscriptions.set_enabled("off", enabled=False)
+        harness.acme.part(MongoSubscriptions).set_enabled("off", enabled=False)
         harness.advance(timedelta(minutes=1))
         drained(harness)
         harness.advance(timedelta(minutes=1))
@@ -276,7 +283,7 @@ class TestEarlierSubscriptionVersions:
         add_subscription(harness.acme, subscription(types=("old",)))
         append(harness.acme, runtime, "first", type="old")
         drain_whole(harness.acme, runtime)
-        harness.acme.subscriptions.remove("sub")
+        harness.acme.part(MongoSubscriptions).remove("sub")
         append(harness.acme, runtime, *(f"e{number}" for number in range(JOURNAL_ITEMS + 5)))
         drain_whole(harness.acme, runtime)
         assert harness.raw("drain_journal")
@@ -310,10 +317,10 @@ class TestEarlierSubscriptionVersions:
             add_subscription(harness.acme, subscription(sub_id, types=(types,)))
         runtime = drained(harness)
         for sub_id, types in (("first", ""), ("edited", "other"), ("never", "another")):
-            harness.acme.subscriptions.remove(sub_id)
+            harness.acme.part(MongoSubscriptions).remove(sub_id)
             if types:
-                harness.acme.subscriptions.add(subscription(sub_id, types=(types,)))
-        harness.acme.subscriptions.add(subscription("second"))
+                harness.acme.part(MongoSubscriptions).add(subscription(sub_id, types=(types,)))
+        harness.acme.part(MongoSubscriptions).add(subscription("second"))
         harness.advance(timedelta(minutes=1))
         harness.change("trigger_cursors", "acme", seq=0)
         harness.change("event_sequences", "acme", undrained=True)
@@ -340,7 +347,7 @@ class TestBeforeTheDrain:
     def test_an_undrained_event_is_matched_against_the_current_subscriptions(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         add_subscription(harness.acme, subscription("off"))
-        harness.acme.subscriptions.set_enabled("off", enabled=False)
+        harness.acme.part(MongoSubscriptions).set_enabled("off", enabled=False)
         append(harness.acme, harness.runtime(), "e1", "e2")
         found = of_event(harness, "e2")
         assert found.verdict == (
@@ -367,7 +374,7 @@ class TestBeforeTheDrain:
     def test_a_gap_before_it_and_the_gap_itself(self, harness: Harness) -> None:
         runtime = harness.runtime()
         append(harness.acme, runtime, "e1")
-        harness.acme.log.allocate(1)
+        harness.acme.part(MongoEventLog).allocate(1)
         append(harness.acme, runtime, "e3")
         text = "waiting on a gap at sequence 2 (not yet seen by a drain); a drain skips it after"
         assert of_event(harness, "e3").text.startswith(text)
@@ -394,7 +401,7 @@ class TestBeforeTheDrain:
         append(harness.acme, runtime, "e1")
 
         def drains_then_reads(*args: Any, **asked: Any) -> Any:
-            found = harness.acme.effects.history_of(*args, **asked)
+            found = harness.acme.part(MongoAdministeredEffects).history_of(*args, **asked)
             drain_whole(harness.acme, runtime)
             return found
 
@@ -540,11 +547,11 @@ class TestEffects:
         add_subscription(harness.acme, subscription())
         runtime = drained(harness)
         if since == "disabled":
-            harness.acme.subscriptions.set_enabled("sub", enabled=False)
+            harness.acme.part(MongoSubscriptions).set_enabled("sub", enabled=False)
         else:
-            harness.acme.subscriptions.remove("sub")
+            harness.acme.part(MongoSubscriptions).remove("sub")
         if since == "edited":
-            harness.acme.subscriptions.add(subscription(types=("other",)))
+            harness.acme.part(MongoSubscriptions).add(subscription(types=("other",)))
         run_whole(harness.acme, runtime)
         (row,) = of_event(harness, "e1").rows
         assert row.text.startswith(text)
@@ -604,8 +611,8 @@ class TestEffects:
             expected[seq] = found.verdict.partition(":")[0]
             assert not found.left
         # Of a rule that is gone, an event that was replayed, or a card that is gone by now, the run alone can tell.
-        for rule in harness.acme.subscriptions.all():
-            harness.acme.subscriptions.remove(rule.sub_id)
+        for rule in harness.acme.part(MongoSubscriptions).all():
+            harness.acme.part(MongoSubscriptions).remove(rule.sub_id)
         harness.advance(timedelta(days=8))
         harness.expire_now()
         rest = {row["seq"] for row in harness.raw("trigger_effects")}
@@ -620,7 +627,7 @@ class TestEffects:
         add_subscription(harness.acme, subscription())
         run_whole(harness.acme, drained(harness))
         harness.remove_raw("trigger_effects", "acme|e1|sub")
-        harness.acme.subscriptions.remove("sub")
+        harness.acme.part(MongoSubscriptions).remove("sub")
         (cursor,) = harness.raw("trigger_cursors", _id="acme")
         entry = {**cursor["journal"][0], "skips": [{"seq": 1, "reason": "card_gone"}], "rows": 0}
         harness.change("trigger_cursors", "acme", journal=[entry])
@@ -669,7 +676,7 @@ class TestEffects:
 class TestCards:
     def put(self, harness: Harness, card_id: str = "c1", **fields: Any) -> None:
         with harness.acme.transactions.begin() as transaction:
-            harness.acme.cards.put(Card(tenant_id="acme", card_id=card_id, **fields), transaction)
+            harness.acme.part(MongoCards).put(Card(tenant_id="acme", card_id=card_id, **fields), transaction)
             transaction.commit()
 
     def test_a_cards_events_come_newest_first_each_with_its_verdict(self, harness: Harness) -> None:
@@ -731,7 +738,7 @@ class TestSubscriptions:
     def test_a_removed_subscription_is_explained_while_its_history_is_kept(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         drained(harness)
-        harness.acme.subscriptions.remove("sub")
+        harness.acme.part(MongoSubscriptions).remove("sub")
         found = of_rule(harness)
         assert (found.rule, found.matched) == (None, 1)
         assert found.verdict.startswith("was removed; matched 1 of the last 1 events")
@@ -741,7 +748,7 @@ class TestSubscriptions:
     def test_a_disabled_subscription_and_one_of_a_tenant_without_events(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         assert of_rule(harness).verdict == "is enabled; no events have been drained yet"
-        harness.acme.subscriptions.set_enabled("sub", enabled=False)
+        harness.acme.part(MongoSubscriptions).set_enabled("sub", enabled=False)
         assert of_rule(harness).verdict == "is disabled; no events have been drained yet"
 
 

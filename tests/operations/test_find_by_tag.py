@@ -8,6 +8,7 @@ import pytest
 
 from outbox_core import InvalidInputError
 from outbox_core.operations.tasks.searching import parse_tags
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.store.tag_indexes import TAG_INDEXES
 from tests.harness.workers import report
@@ -66,7 +67,7 @@ def test_tags_select_the_same_before_their_index_is_built(mongo_harness):
             assert ids(find(**terms)) == expected, terms
         assert find(tags=USER).change("cancel", **OPERATOR, dry_run=True).settled == 2
     finally:
-        mongo_harness.store.maintenance.ensure_schema()
+        mongo_harness.store.part(MongoSchema).ensure_schema()
 
 
 @pytest.mark.usefixtures("calls")

@@ -9,6 +9,7 @@ import pytest
 
 from outbox_core import InvalidInputError, Match, install
 from outbox_core.events.model import Horizon
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.events import query, reading
 from outbox_core.operations.health.doctor import Doctor
 from outbox_core.subscriptions.matching import effects_for_event
@@ -91,7 +92,9 @@ def test_a_launch_that_is_stored_after_the_drain_counts(app, outbox, flows):
     late = outbox.subscribe("default", "late", app.task(name="index")(lambda: None))
     assert statuses(outbox) == {"old": UNMATCHED}
     store = outbox.tenant("default")
-    launches, _ = effects_for_event(store.log.get(["old"])["old"], [replace(late, horizon=Horizon(0))], (), {})
+    launches, _ = effects_for_event(
+        store.part(MongoEventLog).get(["old"])["old"], [replace(late, horizon=Horizon(0))], (), {}
+    )
     store.effects.materialize(launches, outbox.store.maintenance.now())
     assert statuses(outbox) == {"old": "index (waiting)"}
     flows.work()

@@ -12,6 +12,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.operations import demand
 from outbox_core.operations.health.doctor import Doctor
 from outbox_core.operations.limits import describing
+from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 from outbox_core.tasks.revoking.control import remaining_after_purge
 from tests.harness.workers import report
 from tests.operations.parking import WHO, crawler, mongo_crawler  # noqa: F401 - fixtures
@@ -164,10 +165,10 @@ def test_a_full_limit_wants_no_process_and_makes_no_call_overdue(crawler, part):
     crawler.clock.advance(LONG)
     overview = crawler.outbox.overview()
     assert (wanted(crawler), overview.oldest_due, overview.due) == ({}, {}, {})
-    assert store.limited_calls.needing_workers(store.maintenance.due_queues()) == []
+    assert store.part(MongoLimitedCalls).needing_workers(store.maintenance.due_queues()) == []
     cancel(crawler, holders[0])
     assert (wanted(crawler), list(crawler.outbox.overview().oldest_due)) == ({"web": 1}, ["default"])
-    assert len(store.limited_calls.needing_workers(store.maintenance.due_queues())) == 1
+    assert len(store.part(MongoLimitedCalls).needing_workers(store.maintenance.due_queues())) == 1
 
 
 @whole_and_parked

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from outbox_core import ConfigurationError, DefinitiveError, Match
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.operations.retention.letters import discard_old_letters
 from outbox_core.settings import parse_settings
 from outbox_core.testing import OutboxTest
@@ -49,4 +50,6 @@ def test_a_worker_discards_an_old_dead_event(stack):  # noqa: F811
     assert [letter.kind for letter in outbox.dead_letters()] == ["event"]
     stack.celery("worker", "-c1", name="one", CELERY_BROKER_URL=stack.broker_url, OUTBOX_DEAD_LETTER_RETENTION="30d")
     wait_until(lambda: not outbox.dead_letters().count(), 60)
-    assert [record.why for record in outbox.tenant("acme").audit.rows()] == ["older than OUTBOX_DEAD_LETTER_RETENTION"]
+    assert [record.why for record in outbox.tenant("acme").part(MongoAuditLog).rows()] == [
+        "older than OUTBOX_DEAD_LETTER_RETENTION"
+    ]

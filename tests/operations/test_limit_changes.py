@@ -6,6 +6,7 @@ import pytest
 
 from outbox_core import Limit, LimitNotFoundError
 from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.store.audit import MongoAuditLog
 from tests.engine.limits.sharing import Api, call
 
 pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]
@@ -26,7 +27,7 @@ def test_an_override_wins_until_it_is_reset(app, api, kit):
     assert [app.outbox.reset_limit("api", **WHO) for _ in range(2)] == [True, False]
     kit.run_to_the_end()
     assert api.times() == [0, 60, 120, 3_720, 7_320]
-    records = app.outbox.tenant("default").audit.rows(subject="api")
+    records = app.outbox.tenant("default").part(MongoAuditLog).rows(subject="api")
     assert [(one.code, one.by, one.why) for one in records] == [
         (f"limit:{one}", *WHO.values()) for one in ("reset", "set")
     ]

@@ -7,6 +7,7 @@ import pytest
 from outbox_core import InvalidInputError, Limit, TransientError
 from outbox_core.engine.limits.charges import Key
 from outbox_core.engine.model.flow import Flow
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.operations.limits import changing
 
 pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]
@@ -113,7 +114,7 @@ def test_a_plain_key_is_stored_only_with_its_override(plans):
     assert outbox.limit("plan", key_digest=held.key_digest).setting.key == "ann@example.com"
     assert outbox.reset_limit("plan", key="ann@example.com", **WHO)
     assert "example.com" not in plans.stored("limiters", "run_audit")
-    records = outbox.tenant("default").audit.rows(subject="plan")
+    records = outbox.tenant("default").part(MongoAuditLog).rows(subject="plan")
     assert [one.detail["key_digest"] for one in records] == [held.key_digest] * 4
 
 
@@ -193,7 +194,7 @@ def test_reset_forgives_the_debt_of_a_wrong_cost(app, kit, cli, monkeypatch, par
     assert [app.outbox.reset_limit("plan", **part, **WHO) for _ in range(2)] == [True, False]
     kit.run_for("1m")
     assert sorted(plans.starts[3:]) == [(one, 10) for one in freed]
-    assert app.outbox.tenant("default").audit.rows(subject="plan")[0].detail["debt"] == "forgiven"
+    assert app.outbox.tenant("default").part(MongoAuditLog).rows(subject="plan")[0].detail["debt"] == "forgiven"
 
 
 def test_reset_forgives_the_debt_of_a_limit_without_keys(app, kit):

@@ -12,6 +12,7 @@ from outbox_core.engine.model.workers import WorkerReport, limit_fields
 from outbox_core.operations.limits import describing, stale
 from outbox_core.operations.limits.changing import LimitChanges
 from outbox_core.operations.limits.store import changes as limit_admin
+from outbox_core.operations.limits.store.changes import MongoLimitAdmin
 from outbox_core.operations.limits.targets import Part
 from tests.engine.limits.keyed import Keyed, by_key
 
@@ -115,7 +116,7 @@ def test_pages_have_each_override_once_including_those_of_release_0_6_0(plans, m
 
 def test_a_change_for_one_tenant_reads_no_other_override(plans, monkeypatch):
     for name in ("controlled", "overrides_below"):
-        monkeypatch.setattr(plans.store.limit_admin, name, None)
+        monkeypatch.setattr(plans.store.part(MongoLimitAdmin), name, None)
     monkeypatch.setattr(plans.store.limiters, "controls", None)
     assert plans.changes("acme").override("plan", {"rate_limit": "1/s"})
 
@@ -128,9 +129,9 @@ def test_a_worker_checks_one_page_of_overrides_at_a_time_and_stays_at_a_stale_on
     plans.changes("e").override("plan", {"rate_limit": "1/s"})
     changed = [Quota("#limit:plan", rate_limit="2/h", per_tenant=True)]
     pages = stale.StalePages()
-    found = [[one.detail for one in pages.check(plans.store.limit_admin, changed)] for _ in range(4)]
+    found = [[one.detail for one in pages.check(plans.store.part(MongoLimitAdmin), changed)] for _ in range(4)]
     assert list(map(len, found)) == [0, 0, 1, 1]
     assert "its override for tenant e is rate_limit=1/s" in found[-1][0]
     plans.changes("e").reset("plan")
-    assert not list(pages.check(plans.store.limit_admin, changed))
+    assert not list(pages.check(plans.store.part(MongoLimitAdmin), changed))
     assert not list(pages.check(None, changed))  # The pass is over, so nothing is read.

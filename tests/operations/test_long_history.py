@@ -12,6 +12,7 @@ from outbox_core.cli.paging import task_page
 from outbox_core.operations import stats
 from outbox_core.operations.tasks import query, reading
 from outbox_core.operations.tasks.query import TaskQuery
+from outbox_core.schema.steps import MongoSchema
 from tests.operations.rows import DAY, DONE, ids, keys_read, outbox_on, row
 
 AWKWARD = 'note=it\'s $(a) "b" = c'
@@ -116,7 +117,7 @@ def test_a_name_is_found_without_reading_other_tasks_once_its_index_is_built(mon
     try:
         assert ids(tasks) == ["old"]
     finally:
-        mongo_harness.store.maintenance.ensure_schema()
+        mongo_harness.store.part(MongoSchema).ensure_schema()
 
 
 def test_stats_count_only_the_latest_done_calls_and_all_others(harness, put, monkeypatch):

@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 from celery import group
 
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.operations.health.doctor import Doctor
 from tests.flower.pages import BASIC, MARKUP, loaded, serving, submit
 from tests.operations.flows import start
@@ -249,7 +250,7 @@ def test_a_replay_keeps_signals_and_keeps_steps_unless_from_start(flows, cli, by
     flows.work()
     assert flows.result(result) == ["charge", "yes", "ship"]
     assert flows.ran("value").count("charge") == 1 + from_start
-    (record,) = flows.app.outbox.tenant("default").audit.rows(subject=effect_id, limit=5)
+    (record,) = flows.app.outbox.tenant("default").part(MongoAuditLog).rows(subject=effect_id, limit=5)
     assert record.detail.get("from_start", 0) == from_start
     assert explained(cli, result).count("retried from the start") == from_start
 

@@ -5,7 +5,6 @@ from datetime import UTC, datetime, timedelta
 import bson
 import pytest
 
-from outbox_core.engine.store.store import driver_database
 from outbox_core.operations.health.storage import describe_storage, projected_events, projected_work
 from outbox_core.operations.health.store import storage
 from outbox_core.operations.health.store.storage import read_storage
@@ -17,7 +16,7 @@ DISK_RATIO = 0.6
 
 @pytest.fixture
 def database(mongo_harness):
-    return driver_database(mongo_harness.store)
+    return mongo_harness.store.database
 
 
 def finish(database, count, keep=None, **fields):

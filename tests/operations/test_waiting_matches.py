@@ -9,6 +9,7 @@ from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.telemetry.task_runs import By, Series
 from outbox_core.events.subscriptions import Subscription
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.summary import task_metrics
 from outbox_core.operations.upkeep.ticks import unblock_tenants
@@ -107,7 +108,7 @@ def test_it_is_counted_and_bots_are_not(mail, cli, monkeypatch):
     mail.match()
     assert [(row.key, row.waiting) for row in mail.outbox.task_summary().by_name] == [("invite", 3)]
     assert len(ids(mail.outbox)) == 3
-    assert task_metrics(mail.outbox.store.metrics).stored[Series(By.QUEUE, "mail")]["waiting"] == 3
+    assert task_metrics(mail.outbox.store.part(MongoMetricsStore)).stored[Series(By.QUEUE, "mail")]["waiting"] == 3
 
     def counts():
         listed = cli("subscriptions", "list", "--tenant=acme", "--json")["subscriptions"]

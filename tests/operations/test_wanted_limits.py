@@ -11,6 +11,7 @@ from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.lines import line_id
 from outbox_core.engine.model.workers import limit_fields
 from outbox_core.operations.health.doctor import Doctor
+from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 from outbox_core.operations.metrics.prometheus import exported, families
 from outbox_core.operations.upkeep.ticks import dispatch_slices
 from tests.harness.workers import report
@@ -166,7 +167,7 @@ def test_keys_that_must_wait_add_no_reads_to_demand_alarms_and_explanations(mong
     commands = []
     with profiled(crawler.database, commands):
         assert wanted(crawler) == 0
-        assert store.limited_calls.needing_workers(store.maintenance.due_queues()) == []
+        assert store.part(MongoLimitedCalls).needing_workers(store.maintenance.due_queues()) == []
         assert overdue(crawler).status == "ok"
         assert crawler.outbox.task(parked.id).reasons
     costly = [one for one in commands if max(one.get("keysExamined", 0), one.get("docsExamined", 0)) > 300]

@@ -9,9 +9,11 @@ import pytest
 from outbox_core.common.ids import join_key
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import AccessDeniedError, EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.store.results import MongoResults
 from tests.engine.dispatch.helpers import terminate
 from tests.harness.workers import report
 
@@ -187,7 +189,7 @@ def test_progress_is_the_last_step_unless_this_run_reported_some(flows, outbox):
     outbox.signal(result.id, "go")
     claim(outbox)
     stale = join_key("default", "an earlier claim")
-    outbox.store.results.put(f"celery-task-meta-{result.id}", '{"status": "PROGRESS"}', None, stale)
+    outbox.store.part(MongoResults).put(f"celery-task-meta-{result.id}", '{"status": "PROGRESS"}', None, stale)
     row = flows.row(result)
     assert progress_of(outbox.store, [StoredEffect(row)])[row["_id"]].startswith("finished step ")
 
@@ -233,7 +235,7 @@ def test_only_a_running_task_is_terminated_once_and_audited(flows, outbox):
     assert [(entry["edge"], entry["by"], entry["why"]) for entry in row["history"]] == [
         ("terminate", "ann", "it is stuck")
     ]
-    assert [one.code for one in outbox.tenant("default").audit.rows()] == ["effect:terminated"]
+    assert [one.code for one in outbox.tenant("default").part(MongoAuditLog).rows()] == ["effect:terminated"]
     assert reason(outbox, result).startswith("it is being terminated")
     outbox.tenant("default").effects.release(claimed, [row["_id"]])
     flows.work()

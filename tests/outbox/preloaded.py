@@ -18,6 +18,7 @@ from gevent import monkey
 from outbox_core import DurableTask, install
 from outbox_core.common.system import writer_id
 from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.telemetry import otel
 
 app = Celery("shop", broker="memory://", task_cls=DurableTask)
@@ -75,7 +76,7 @@ def calls():
 
     outbox._resources._create = open_slowly
     assert len({result.id for result in together(send.delay)}) == 10
-    assert len(outbox.tenant("default").effects.list(limit=20)) == 10
+    assert len(outbox.tenant("default").part(MongoAdministeredEffects).list(limit=20)) == 10
     assert outbox.store is not kept.get("store")
     assert run_coroutine(running_loop()) is not kept.get("loop")
     assert writer_id() != kept.get("writer")

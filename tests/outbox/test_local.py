@@ -14,10 +14,12 @@ import pytest
 import outbox_core.local
 from outbox_core import Outbox, RetryLater, bot, projector
 from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.handlers import projectors, registry
 from outbox_core.local import LocalOutbox, choose_bots
 from outbox_core.local.memory.clock import MemoryClock
 from outbox_core.subscriptions.bots import Bot
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,7 +47,7 @@ def test_an_append_returns_when_its_effects_have_run_in_the_calling_thread() -> 
     outbox.append("acme", type="order", event_id="2")
     outbox.append("acme", type="visitor")
     assert [event_id for event_id, _ in ran] == ["1", "2"]
-    assert outbox.tenant("acme").effects.counts() == {"done:delivered": 2}
+    assert outbox.tenant("acme").part(MongoAdministeredEffects).counts() == {"done:delivered": 2}
     outbox.settle_all()
     assert len(ran) == 2
 
@@ -124,8 +126,8 @@ def test_an_effect_that_fails_is_tried_again_by_settle_all_once_it_is_due(transa
     clock.advance(timedelta(hours=3))
     outbox.settle_all()
     assert tries == [1, 2, 2]
-    assert outbox.tenant("acme").effects.counts() == {"done:delivered": 1}
-    assert outbox.tenant("acme").log.head().last_seq == (2 if transactional else 1)
+    assert outbox.tenant("acme").part(MongoAdministeredEffects).counts() == {"done:delivered": 1}
+    assert outbox.tenant("acme").part(MongoEventLog).head().last_seq == (2 if transactional else 1)
 
 
 def test_an_append_in_a_transaction_runs_nothing_before_its_commit() -> None:
@@ -152,7 +154,7 @@ def test_many_threads_lose_no_event_and_run_none_twice() -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(append, range(8)))
     assert sorted(ran) == sorted(f"{thread}-{number}" for thread in range(8) for number in range(25))
-    assert outbox.tenant("acme").effects.counts() == {"done:delivered": 200}
+    assert outbox.tenant("acme").part(MongoAdministeredEffects).counts() == {"done:delivered": 200}
 
 
 def test_settle_all_waits_for_another_thread_that_is_at_work(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,7 +184,7 @@ def test_settle_all_waits_for_another_thread_that_is_at_work(monkeypatch: pytest
         assert not settles.done()
         ends.set()
         settles.result(60)
-    assert outbox.tenant("acme").effects.counts() == {"done:delivered": 2}
+    assert outbox.tenant("acme").part(MongoAdministeredEffects).counts() == {"done:delivered": 2}
 
 
 def test_endlessly_generated_work_is_abandoned_and_reported(
@@ -198,7 +200,7 @@ def test_endlessly_generated_work_is_abandoned_and_reported(
     with caplog.at_level(logging.ERROR):
         outbox.append("acme", type="order")
     assert ["stopped after 20 consecutive turns" in record.getMessage() for record in caplog.records] == [True]
-    assert outbox.tenant("acme").log.head().last_seq in range(5, 22)
+    assert outbox.tenant("acme").part(MongoEventLog).head().last_seq in range(5, 22)
     with pytest.raises(OutboxError, match="new work keeps being created"):
         outbox.settle_all()
 
@@ -249,7 +251,7 @@ def test_a_session_is_refused_by_name() -> None:
     outbox = local(lambda _: None)
     with pytest.raises(InvalidInputError, match="the in-memory store does not support sessions"):
         outbox.append("acme", session=object(), type="order")
-    assert outbox.tenant("acme").log.head().last_seq == 0
+    assert outbox.tenant("acme").part(MongoEventLog).head().last_seq == 0
 
 
 def test_a_function_that_is_registered_keeps_its_declaration() -> None:
@@ -323,7 +325,7 @@ def test_several_events_are_appended_by_the_keywords_of_append_in_one_block_of_n
         outbox.append_many("acme", {"type": "order"})
     with pytest.raises(InvalidInputError, match="a source and a type"):
         outbox.append_many("acme", [{"type": "order"}, {"type": ""}])
-    assert outbox.tenant("acme").log.head().last_seq == second.seq
+    assert outbox.tenant("acme").part(MongoEventLog).head().last_seq == second.seq
 
 
 def test_the_environment_of_a_deployment_does_not_reach_it(monkeypatch: pytest.MonkeyPatch) -> None:

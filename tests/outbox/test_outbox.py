@@ -12,6 +12,7 @@ from pydantic import SecretStr
 
 from outbox_core.common.limits import Limits
 from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
 from tests.harness.surroundings import RecordingHints
@@ -73,7 +74,7 @@ def test_what_a_transaction_writes_and_appends_commits_together_or_not_at_all(ou
     with pytest.raises(LookupError):
         outbox.run_in_transaction("acme", lambda transaction: places(transaction, fails=True))
     store = outbox.tenant("acme")
-    assert list(store.log.find([event_id])) == [event_id]
+    assert list(store.part(MongoEventLog).find([event_id])) == [event_id]
     with store.transactions.begin() as transaction:
         assert [order["_id"] for order in transaction.database["orders"].find()] == ["kept"]
 
@@ -97,7 +98,7 @@ def test_an_invalid_event_is_refused_by_name_and_nothing_is_written(
 ) -> None:
     with pytest.raises(InvalidInputError, match=named):
         outbox.append(tenant, **event)
-    assert outbox.tenant("acme").log.head().last_seq == 0
+    assert outbox.tenant("acme").part(MongoEventLog).head().last_seq == 0
 
 
 def test_threads_that_come_at_once_share_one_connection(settings: Settings) -> None:

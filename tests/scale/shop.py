@@ -4,6 +4,7 @@ from celery import Celery, chord
 
 from outbox_core import DefinitiveError, DurableTask, Limit, Match, install
 from tests.harness.lifecycle import begun, tell_many
+from tests.harness.surroundings import as_observed
 
 QUEUE = "celery"
 COPIED = "copy-00000"
@@ -66,7 +67,9 @@ def _store_selected(app):
             outbox.publish("order.placed", {"order": event_id}, tenant=tenant, event_id=event_id, subject=event_id)
     tasks["remind"].apply_async(tenant="acme", countdown=86_400)
     store = outbox.tenant("default")
-    store.consumers.dead_letter(begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError")
+    as_observed(store).consumers.dead_letter(
+        begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError"
+    )
 
 
 def _store_copied(app):

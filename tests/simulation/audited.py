@@ -6,9 +6,12 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.errors import DefinitiveError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
@@ -66,15 +69,15 @@ def lived(harness: Harness) -> Runtime:
     append(store, runtime, "move-unbound", **moved, board="free")
     append(store, runtime, "late-news", **{**moved, "subject": "lost"}, board="bound")
     drain_whole(store, runtime)
-    store.subscriptions.set_enabled("gone", enabled=False)
+    store.part(MongoSubscriptions).set_enabled("gone", enabled=False)
     append(store, runtime, "e5")
     drain_whole(store, runtime)
     enable_subscription(store, "gone")
     append(store, runtime, "e6")
     drain_whole(store, runtime)
-    store.subscriptions.remove("gone")
+    store.part(MongoSubscriptions).remove("gone")
     _damaged(harness, runtime)
-    store.log.allocate(1)
+    store.part(MongoEventLog).allocate(1)
     append(store, runtime, *(f"more-{number}" for number in range(EVENTS - 17)))
     _past_the_hole(harness, runtime)
     run_whole(store, runtime)
@@ -103,10 +106,12 @@ def lived_before(harness: Harness) -> None:
 def _cards(harness: Harness) -> None:
     store = harness.acme
     with store.transactions.begin() as transaction:
-        store.cards.put(Card(tenant_id=ACME, card_id="c1", labels=("arm",), board="bound", state="doing"), transaction)
+        store.part(MongoCards).put(
+            Card(tenant_id=ACME, card_id="c1", labels=("arm",), board="bound", state="doing"), transaction
+        )
         binding = Binding(kind="mirror", target="there")
-        store.boards.put(Board(tenant_id=ACME, board_id="bound", binding=binding), transaction)
-        store.boards.put(Board(tenant_id=ACME, board_id="free"), transaction)
+        store.part(MongoBoards).put(Board(tenant_id=ACME, board_id="bound", binding=binding), transaction)
+        store.part(MongoBoards).put(Board(tenant_id=ACME, board_id="free"), transaction)
         transaction.commit()
 
 

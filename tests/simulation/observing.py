@@ -7,15 +7,17 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.observers.consumers import Poll, PollReport, Start
 from outbox_core.observers.observers import Observation, Observer, Reconciliation
 from outbox_core.observers.poll import observe_lifecycle
+from tests.harness.surroundings import as_observed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 
 
@@ -55,44 +57,44 @@ def observer(cache: Cache, consumer_id: str = "cache", start: Start = Start.BEGI
     return Observer(consumer_id=consumer_id, function=cache, start=start, **{"reconcile": cache.reconcile, **more})
 
 
-def put_cards(store: TenantStore, *card_ids: str) -> None:
+def put_cards(store: Tenant, *card_ids: str) -> None:
     """Have live cards, as if they had always been."""
     with store.transactions.begin() as transaction:
         for card_id in card_ids:
-            store.cards.put(Card(tenant_id=store.tenant_id, card_id=card_id, state="todo"), transaction)
+            store.part(MongoCards).put(Card(tenant_id=store.tenant_id, card_id=card_id, state="todo"), transaction)
         transaction.commit()
 
 
-def delete(store: TenantStore, runtime: Runtime, *card_ids: str) -> None:
+def delete(store: Tenant, runtime: Runtime, *card_ids: str) -> None:
     for card_id in card_ids:
         Boards(store, runtime).delete_card(card_id)
 
 
-def restore(store: TenantStore, runtime: Runtime, *card_ids: str) -> None:
+def restore(store: Tenant, runtime: Runtime, *card_ids: str) -> None:
     for card_id in card_ids:
         Boards(store, runtime).restore_card(card_id)
 
 
-def watched(store: TenantStore, runtime: Runtime, cards: int = 3, *, consumer: str = "cache") -> list[str]:
+def watched(store: Tenant, runtime: Runtime, cards: int = 3, *, consumer: str = "cache") -> list[str]:
     """Have a registered consumer, and cards that are then deleted; return their ids."""
     ids = [f"c{number}" for number in range(1, cards + 1)]
     put_cards(store, *ids)
-    store.consumers.register(consumer, Start.BEGINNING, "test")
+    as_observed(store).consumers.register(consumer, Start.BEGINNING, "test")
     delete(store, runtime, *ids)
     return ids
 
 
-def poll_to_rest(harness: Harness, store: TenantStore, runtime: Runtime, one: Observer) -> PollReport:
+def poll_to_rest(harness: Harness, store: Tenant, runtime: Runtime, one: Observer) -> PollReport:
     """Poll until nothing is left to do, over every wait."""
     for _ in range(100):
-        report = observe_lifecycle(store, runtime, one)
+        report = observe_lifecycle(as_observed(store), runtime, one)
         if report.poll is Poll.IDLE:
             return report
         harness.advance(report.wait or timedelta(0))
     raise AssertionError(f"{one.consumer_id} does not come to rest")
 
 
-def cursor(store: TenantStore, consumer_id: str = "cache") -> int | None:
-    found = store.consumers.look(consumer_id).consumer
+def cursor(store: Tenant, consumer_id: str = "cache") -> int | None:
+    found = as_observed(store).consumers.look(consumer_id).consumer
     assert found is not None
     return found.cursor

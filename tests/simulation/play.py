@@ -8,14 +8,15 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
 from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import new_event
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.append import Appended
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.drain import DrainReport
     from tests.harness.base import Document, Harness
 
@@ -33,19 +34,19 @@ WORK = {
 """What a hint of each kind starts."""
 
 
-def append(store: TenantStore, runtime: Runtime, *event_ids: str, **more: Any) -> Sequence[Appended]:
+def append(store: Tenant, runtime: Runtime, *event_ids: str, **more: Any) -> Sequence[Appended]:
     """Append through the use case; keywords as in examples.attributes."""
     return append_events(store, runtime, [new_event(event_id, **more) for event_id in event_ids])
 
 
-def drain(store: TenantStore, runtime: Runtime) -> DrainReport:
+def drain(store: Tenant, runtime: Runtime) -> DrainReport:
     """Drain once; the tenant is not paused."""
     report = drain_tenant(store, runtime)
     assert report is not None
     return report
 
 
-def drain_whole(store: TenantStore, runtime: Runtime) -> DrainReport:
+def drain_whole(store: Tenant, runtime: Runtime) -> DrainReport:
     """Drain until nothing is left; what hinders it must be none of this test's matter."""
     for _ in range(200):
         report = drain_tenant(store, runtime)
@@ -54,7 +55,7 @@ def drain_whole(store: TenantStore, runtime: Runtime) -> DrainReport:
     raise AssertionError("the drain does not catch up")
 
 
-def run_whole(store: TenantStore, runtime: Runtime) -> None:
+def run_whole(store: Tenant, runtime: Runtime) -> None:
     """Run slices until nothing is due."""
     for _ in range(200):
         report = run_slice(store, runtime)
@@ -63,11 +64,11 @@ def run_whole(store: TenantStore, runtime: Runtime) -> None:
     raise AssertionError("rows stay due")
 
 
-def until_all_settled(harness: Harness, store: TenantStore, runtime: Runtime) -> None:
+def until_all_settled(harness: Harness, store: Tenant, runtime: Runtime) -> None:
     """Let leases, holds and backoffs pass until no row is live."""
     for _ in range(60):
         run_whole(store, runtime)
-        if store.effects.next_due() is None:
+        if store.part(MongoAdministeredEffects).next_due() is None:
             return
         harness.advance(timedelta(minutes=11))
     raise AssertionError("rows stay live")

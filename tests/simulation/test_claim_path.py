@@ -10,6 +10,7 @@ from celery import chain, chord
 from outbox_core import Batch
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.effect import NewTask
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.subscriptions.bots import Bot
 from tests.harness.workers import report
@@ -83,7 +84,9 @@ def test_calls_that_were_set_aside_expire_are_revoked_and_run_once_they_can():
             paused.delay()
         simulation.start_workers(1)
         assert simulation.rows()[19]["queue"] == "#limit:gone"
-        assert simulation.outbox.store.metrics._due_by_queue(simulation.scheduler.now(), [], [])[""] > 15
+        assert (
+            simulation.outbox.store.part(MongoMetricsStore)._due_by_queue(simulation.scheduler.now(), [], [])[""] > 15
+        )
         simulation.client(partial(simulation.outbox.revoke, "gone-19"))
         simulation.scheduler.run_for(20)
         assert Counter(row.get("outcome") for row in simulation.rows()) == {None: 39, "revoked": 1, "expired": 5}

@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.engine.model.effect import BOARD, FORGE
 from outbox_core.engine.model.hints import Hints
-from outbox_core.engine.store.store import MongoStore
+from outbox_core.engine.store.store import Store, Tenant
 from outbox_core.errors import CardNotFoundError, ContentionError, DefinitiveError, InvalidInputError
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.handlers import Registry
 from outbox_core.local.memory.clock import MemoryClock
@@ -27,8 +29,9 @@ from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.files import read_lines
 from outbox_core.sources.github import read_delivery
 from outbox_core.sources.ingest import ingest_delivery
-from outbox_core.store import TenantStore
 from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.deliveries import EXAMPLES, delivery_files, issue_payload, pull_payload
 from tests.harness.faults import FaultyStore, transient_at, with_calls
 from tests.harness.surroundings import new_runtime
@@ -50,27 +53,27 @@ MONGO_ONLY = pytest.mark.parametrize("place", ["mongo"], indirect=True)
 class Place:
     """A store and a runtime. `database` is set on MongoDB."""
 
-    store: MemoryStore | MongoStore
+    store: MemoryStore | Store
     runtime: Runtime
     database: Database[dict[str, Any]] | None = None
 
     @property
-    def tenant(self) -> TenantStore:
+    def tenant(self) -> Tenant:
         return self.store.tenant(TENANT)
 
-    def ingest(self, delivery: Delivery, store: TenantStore | None = None) -> tuple[int, bool]:
+    def ingest(self, delivery: Delivery, store: Tenant | None = None) -> tuple[int, bool]:
         done = ingest_delivery(store or self.tenant, self.runtime, delivery)
         return done.seq, done.fresh
 
     def card(self, card_id: str = "gh.issue.7001") -> Card:
-        return self.tenant.cards.get(card_id)
+        return self.tenant.part(MongoCards).get(card_id)
 
     def events(self) -> list[Event]:
-        return [entry for entry in self.tenant.log.read_after(0, 1_000) if isinstance(entry, Event)]
+        return [entry for entry in self.tenant.part(MongoEventLog).read_after(0, 1_000) if isinstance(entry, Event)]
 
     def write(self, card: Card) -> Card:
         with self.tenant.transactions.begin() as transaction:
-            stored = self.tenant.cards.put(card, transaction)
+            stored = self.tenant.part(MongoCards).put(card, transaction)
             transaction.commit()
         return stored
 
@@ -85,7 +88,7 @@ def place(request: pytest.FixtureRequest) -> Iterator[Place]:
         return
     database: Database[dict[str, Any]] = request.getfixturevalue("named_database")
     local = SystemClock()
-    store = MongoStore(database, limits, local, entropy)
+    store = Store(database, limits, local, entropy)
     runtime = new_runtime(clock=local, entropy=entropy, hints=Hints(), bots=Registry(), limits=limits)
     yield Place(store, runtime, database)
 
@@ -236,11 +239,13 @@ def test_a_deleted_card_skips_its_other_events_and_a_subscription_on_deletions_f
     place.ingest(delivery(issue_payload("deleted"), delivery_id="d-2"))
     place.ingest(delivery(issue_payload("created") | {"comment": {"id": 1}}, "issue_comment", "d-3"))
     for sub_id, match in (("all", Match()), ("ends", Match(actions=("deleted",)))):
-        place.tenant.subscriptions.add(Subscription(tenant_id=TENANT, sub_id=sub_id, bot_id="a-bot", match=match))
+        place.tenant.part(MongoSubscriptions).add(
+            Subscription(tenant_id=TENANT, sub_id=sub_id, bot_id="a-bot", match=match)
+        )
     report = drain_tenant(place.tenant, place.runtime)
     assert report is not None
     assert (report.reached_seq, report.rows) == (3, 3)
-    owed = {(row["seq"], row["sub_id"]) for row in place.tenant.effects.list()}
+    owed = {(row["seq"], row["sub_id"]) for row in place.tenant.part(MongoAdministeredEffects).list()}
     assert owed == {(2, "all"), (2, "ends"), (3, "all")}
 
 
@@ -273,7 +278,7 @@ def test_a_delivery_that_another_process_took_meanwhile_brings_no_label_back(pla
     one, raced = labeled("bug", "d-1"), list[tuple[int, bool]]()
 
     def find_late(event_ids: list[str], *transaction: Any) -> object:
-        found = place.tenant.log.find(event_ids, *transaction)
+        found = place.tenant.part(MongoEventLog).find(event_ids, *transaction)
         if not raced:
             raced.append(place.ingest(one))
             place.ingest(labeled("bug", "d-2", action="unlabeled"))
@@ -345,7 +350,7 @@ class Life:
 class DoomedTransactions:
     """Transactions of which the commit is a store call too."""
 
-    def __init__(self, tenant: TenantStore, life: Life) -> None:
+    def __init__(self, tenant: Tenant, life: Life) -> None:
         self._tenant = tenant
         self._life = life
         self.adopt = tenant.transactions.adopt
@@ -366,13 +371,13 @@ class DoomedTransactions:
         return Opened()
 
 
-def doomed(tenant: TenantStore, life: Life) -> TenantStore:
+def doomed(tenant: Tenant, life: Life) -> Tenant:
     ports = {
         port.name: Doomed(getattr(tenant, port.name), life)
         for port in fields(tenant)
         if port.name not in {"tenant_id", "transactions"}
     }
-    return TenantStore(tenant_id=tenant.tenant_id, transactions=DoomedTransactions(tenant, life), **ports)
+    return Tenant(tenant_id=tenant.tenant_id, transactions=DoomedTransactions(tenant, life), **ports)
 
 
 @pytest.mark.promise("E14")
@@ -420,9 +425,9 @@ class TestCards:
     def test_standing_returns_only_cards_that_exist_and_are_not_deleted(self, place: Place) -> None:
         place.write(Card(tenant_id=TENANT, card_id="a"))
         place.write(Card(tenant_id=TENANT, card_id="b", deleted_at=datetime(2026, 1, 1, tzinfo=UTC)))
-        assert place.tenant.cards.standing(["a", "b", "c"]) == {"a"}
-        assert place.store.tenant("other").cards.standing(["a"]) == frozenset()
-        assert place.tenant.cards.standing([]) == frozenset()
+        assert place.tenant.part(MongoCards).standing(["a", "b", "c"]) == {"a"}
+        assert place.store.tenant("other").part(MongoCards).standing(["a"]) == frozenset()
+        assert place.tenant.part(MongoCards).standing([]) == frozenset()
 
     def test_a_card_comes_back_as_it_was_put(self, place: Place) -> None:
         at = datetime(2026, 11, 2, 9, 0, 0, 250_000, tzinfo=UTC)
@@ -441,9 +446,14 @@ class TestCards:
             changed_at=at,
         )
         stored = place.write(card)
-        assert stored == replace(card, version=1) == place.card("gh.pr.1") == place.tenant.cards.linked("https://x/1")
+        assert (
+            stored
+            == replace(card, version=1)
+            == place.card("gh.pr.1")
+            == place.tenant.part(MongoCards).linked("https://x/1")
+        )
         assert place.write(replace(stored, state="closed")) == replace(stored, state="closed", version=2)
-        assert place.tenant.cards.linked("https://x/2") is None
+        assert place.tenant.part(MongoCards).linked("https://x/2") is None
 
     @pytest.mark.parametrize("version", [0, 1, 7])
     def test_a_put_over_another_version_than_the_stored_one_is_contention(self, place: Place, version: int) -> None:
@@ -454,8 +464,8 @@ class TestCards:
 
     def test_a_put_in_an_abandoned_transaction_is_rolled_back(self, place: Place) -> None:
         with place.tenant.transactions.begin() as transaction:
-            place.tenant.cards.put(Card(tenant_id=TENANT, card_id="a"), transaction)
-            assert place.tenant.cards.get("a", transaction).version == 1
+            place.tenant.part(MongoCards).put(Card(tenant_id=TENANT, card_id="a"), transaction)
+            assert place.tenant.part(MongoCards).get("a", transaction).version == 1
         with pytest.raises(CardNotFoundError):
             place.card("a")
 
@@ -488,9 +498,9 @@ class TestCards:
                 delivery(issue_payload(id=number + 1, html_url=f"https://x/{number}"), delivery_id=f"d-{number}")
             )
         place.database.command("profile", 2)
-        place.tenant.cards.linked("https://x/7")
-        place.tenant.cards.standing(["gh.issue.7", "gh.issue.8"])
-        place.tenant.cards.get("gh.issue.7")
+        place.tenant.part(MongoCards).linked("https://x/7")
+        place.tenant.part(MongoCards).standing(["gh.issue.7", "gh.issue.8"])
+        place.tenant.part(MongoCards).get("gh.issue.7")
         place.database.command("profile", 0)
         query = {"ns": f"{place.database.name}.board_cards", "op": "query"}
         profile = [

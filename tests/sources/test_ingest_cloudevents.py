@@ -20,9 +20,12 @@ from outbox_core.cli import outbox as command
 from outbox_core.common.limits import Limits
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.deliveries import issue_payload
 
 if TYPE_CHECKING:
@@ -49,7 +52,9 @@ def ingest(given: str, *words: str) -> tuple[int, str, list[str]]:
 
 
 def events(outbox: Outbox) -> list[Event]:
-    return [entry for entry in outbox.tenant("acme").log.read_after(0, 1_000) if isinstance(entry, Event)]
+    return [
+        entry for entry in outbox.tenant("acme").part(MongoEventLog).read_after(0, 1_000) if isinstance(entry, Event)
+    ]
 
 
 @pytest.mark.promise("O06")
@@ -95,10 +100,10 @@ def test_it_is_matched_by_its_type_and_its_extensions_and_creates_an_effect(outb
         bot_id="b",
         match=Match(sources=("cloudevents",), types=("order.placed",), labels=("urgent",)),
     )
-    outbox.tenant("acme").subscriptions.add(rule)
+    outbox.tenant("acme").part(MongoSubscriptions).add(rule)
     assert ingest("\n".join(map(json.dumps, [ce("a"), ce("b", labels="urgent,x")])))[0] == 0
     outbox.drain_tenant("acme")
-    assert [row["seq"] for row in outbox.tenant("acme").effects.list()] == [2]
+    assert [row["seq"] for row in outbox.tenant("acme").part(MongoAdministeredEffects).list()] == [2]
 
 
 BAD = [

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.observers.consumers import Start
 from outbox_core.sources.deliveries import Delivery
@@ -15,6 +16,7 @@ from outbox_core.sources.ingest import ingest_delivery
 from tests.deliveries import issue_payload
 from tests.harness.base import ACME
 from tests.harness.faults import Death, Fault, FaultyStore, When
+from tests.harness.surroundings import as_observed
 from tests.simulation.observing import Cache, observer, poll_to_rest
 
 if TYPE_CHECKING:
@@ -33,7 +35,7 @@ def read(action: str, delivery_id: str) -> Delivery:
 
 def opened(harness: Harness) -> None:
     ingest_delivery(harness.acme, harness.runtime(), read("opened", "d-1"))
-    harness.acme.consumers.register("cache", Start.BEGINNING, "test")
+    as_observed(harness.acme).consumers.register("cache", Start.BEGINNING, "test")
 
 
 def left(harness: Harness) -> dict[str, Any]:
@@ -42,8 +44,8 @@ def left(harness: Harness) -> dict[str, Any]:
         "events": [one["event_id"] for one in harness.raw("board_events", tenant_id=ACME) if not one.get("void")],
         "audited": [row["code"] for row in harness.raw("run_audit", tenant_id=ACME) if row["subject"] == CARD],
         "told": [(row["sequence"], row["task_id"]) for row in harness.raw("lifecycle_outbox", tenant_id=ACME)],
-        "head": harness.acme.stream.head(),
-        "gone": harness.acme.cards.get(CARD).gone,
+        "head": as_observed(harness.acme).stream.head(),
+        "gone": harness.acme.part(MongoCards).get(CARD).gone,
     }
 
 
@@ -92,4 +94,4 @@ def test_an_ingested_deletion_whose_commit_is_unclear_and_one_that_is_sent_again
     cache = Cache()
     poll_to_rest(harness, harness.acme, runtime, observer(cache))
     (told,) = cache.told
-    assert (told.event.task_id, told.deleted_at) == (CARD, harness.acme.cards.get(CARD).deleted_at)
+    assert (told.event.task_id, told.deleted_at) == (CARD, harness.acme.part(MongoCards).get(CARD).deleted_at)

@@ -13,8 +13,12 @@ from outbox_core.engine.model.dead_letters import DeadFilter, LetterKind, Letter
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.outcomes import Settlement
 from outbox_core.events.model import Mark, Poison
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import JournalEntry
+from outbox_core.events.store.undrained import MongoUndrained
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import SETTLING, by_edge, dead_event, event, new_effect, run_record, settle_claim
+from tests.harness.surroundings import as_observed
 from tests.simulation.two_stores import UNIT, TwoStores, run_in_lockstep
 
 if TYPE_CHECKING:
@@ -80,42 +84,46 @@ class Lockstep(TwoStores):
 
     @rule(tenant=st.sampled_from(TENANTS), count=st.integers(1, 3))
     def allocate(self, tenant: str, count: int) -> None:
-        numbers, _ = self.both(lambda one: one.store.tenant(tenant).log.allocate(count))
+        numbers, _ = self.both(lambda one: one.store.tenant(tenant).part(MongoEventLog).allocate(count))
         self.given += [(tenant, seq) for seq in numbers.seqs]
 
     @precondition(lambda self: self.given)
     @rule(data=st.data(), name=st.sampled_from(["", "twice"]))
     def insert(self, data: st.DataObject, name: str) -> None:
         tenant, seq = data.draw(st.sampled_from(self.given))
-        self.both(lambda one: one.store.tenant(tenant).log.insert([event(seq, name, tenant=tenant, now=one.now())]))
+        self.both(
+            lambda one: (
+                one.store.tenant(tenant).part(MongoEventLog).insert([event(seq, name, tenant=tenant, now=one.now())])
+            )
+        )
 
     @precondition(lambda self: self.given)
     @rule(data=st.data())
     def fill(self, data: st.DataObject) -> None:
         tenant, seq = data.draw(st.sampled_from(self.given))
-        self.both(lambda one: one.store.tenant(tenant).log.fill([seq, seq + 1]))
+        self.both(lambda one: one.store.tenant(tenant).part(MongoEventLog).fill([seq, seq + 1]))
 
     @rule(tenant=st.sampled_from(TENANTS), seq=st.integers(0, 5))
     def look_into_the_log(self, tenant: str, seq: int) -> None:
-        self.both(lambda one: list(one.store.tenant(tenant).log.read_after(seq, 3)))
-        self.both(lambda one: one.store.tenant(tenant).log.horizon(seq))
-        self.both(lambda one: dict(one.store.tenant(tenant).log.find([f"e{seq}", "twice"])))
-        self.both(lambda one: one.store.tenant(tenant).log.head())
+        self.both(lambda one: list(one.store.tenant(tenant).part(MongoEventLog).read_after(seq, 3)))
+        self.both(lambda one: one.store.tenant(tenant).part(MongoEventLog).horizon(seq))
+        self.both(lambda one: dict(one.store.tenant(tenant).part(MongoEventLog).find([f"e{seq}", "twice"])))
+        self.both(lambda one: one.store.tenant(tenant).part(MongoEventLog).head())
 
     @rule(tenant=st.sampled_from(TENANTS), seq=st.integers(0, 9))
     def clear_the_flag(self, tenant: str, seq: int) -> None:
-        self.both(lambda one: one.store.tenant(tenant).log.clear_undrained(seq))
+        self.both(lambda one: one.store.tenant(tenant).part(MongoEventLog).clear_undrained(seq))
 
     @rule(tenant=st.sampled_from(TENANTS))
     def set_the_flag(self, tenant: str) -> None:
-        self.both(lambda one: one.store.tenant(tenant).log.flag_undrained())
+        self.both(lambda one: one.store.tenant(tenant).part(MongoEventLog).flag_undrained())
 
     # --- the cursor ---
 
     @rule(tenant=st.sampled_from(TENANTS), further=st.integers(0, 3), stale=st.booleans(), journal=st.booleans())
     def move_the_cursor(self, tenant: str, further: int, *, stale: bool, journal: bool) -> None:
         def commit(one: Harness) -> bool:
-            progress = one.store.tenant(tenant).progress
+            progress = one.store.tenant(tenant).part(MongoDrainProgress)
             read = progress.load()
             poison = Poison({read.seq + 1: 2}, read.now)
             entry = JournalEntry(
@@ -245,12 +253,14 @@ class Lockstep(TwoStores):
 
     @rule(tenant=st.sampled_from(TENANTS))
     def look_at_rows(self, tenant: str) -> None:
-        self.both(lambda one: one.store.tenant(tenant).effects.next_due())
-        self.both(lambda one: dict(one.store.tenant(tenant).effects.counts()))
-        self.both(lambda one: [row["_id"] for row in one.store.tenant(tenant).effects.list(limit=3)])
+        self.both(lambda one: one.store.tenant(tenant).part(MongoAdministeredEffects).next_due())
+        self.both(lambda one: dict(one.store.tenant(tenant).part(MongoAdministeredEffects).counts()))
+        self.both(
+            lambda one: [row["_id"] for row in one.store.tenant(tenant).part(MongoAdministeredEffects).list(limit=3)]
+        )
         self.both(lambda one: list(one.store.maintenance.due_tenants()))
-        self.both(lambda one: list(one.store.maintenance.undrained_tenants("", 5)))
-        self.both(lambda one: one.store.maintenance.lagging_tenants("", 5))
+        self.both(lambda one: list(one.store.part(MongoUndrained).undrained_tenants("", 5)))
+        self.both(lambda one: one.store.part(MongoUndrained).lagging_tenants("", 5))
 
     # --- dead letters ---
 
@@ -271,7 +281,7 @@ class Lockstep(TwoStores):
             store = one.store.tenant(tenant)
             with store.transactions.begin() as transaction:
                 if what == "rematched":
-                    settled: object = store.effects.rematched(transaction, ids[0], said, 2)
+                    settled: object = store.part(MongoAdministeredEffects).rematched(transaction, ids[0], said, 2)
                 else:
                     settled = sorted(getattr(store.effects, what)(transaction, ids, said))
                 if commits:
@@ -292,7 +302,7 @@ class Lockstep(TwoStores):
         """No letter is left out or comes twice, whatever the size of a page."""
 
         def page_through(one: Harness) -> object:
-            effects = one.store.tenant(tenant).effects
+            effects = one.store.tenant(tenant).part(MongoAdministeredEffects)
             # Half a unit further, so that it is on the same side of each time on both stores.
             first = None if since is None else one.now() - since - UNIT / 2
             asked = DeadFilter(kinds=frozenset(kinds), since=first)
@@ -301,7 +311,7 @@ class Lockstep(TwoStores):
                 found += [row["_id"] for row in page]
                 after = LetterPosition(parked_at=page[-1]["updated_at"], key=page[-1]["_id"])
             counts = {(one.kind, one.name, one.error_class): count for one, count in effects.dead_counts(asked).items()}
-            return sorted(found), counts, one.store.maintenance.dead_tenants("", 5)
+            return sorted(found), counts, as_observed(one.store).maintenance.dead_tenants("", 5)
 
         self.both(page_through)
 

@@ -9,18 +9,20 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.observers.consumers import Lease, Start
 from outbox_core.observers.events import UnreadableEvent
 from tests.harness.examples import said
 from tests.harness.lifecycle import deletion
+from tests.harness.surroundings import as_observed
 from tests.simulation.two_stores import UNIT, TwoStores, comparable, run_in_lockstep
 
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.observers.events import StreamEntry
     from outbox_core.observers.store.protocols import ConsumerStore
-    from outbox_core.store import TenantStore
     from tests.harness.base import Document, Harness
     from tests.harness.on_mongo import MongoDatabases
 
@@ -68,8 +70,8 @@ class LifecycleLockstep(TwoStores):
         def append(one: Harness) -> object:
             store = one.store.tenant(tenant)
             with store.transactions.begin() as transaction:
-                event = store.stream.append(deletion(self.told), transaction)
-                store.audit.record(event, "ann", "why", transaction)
+                event = as_observed(store).stream.append(deletion(self.told), transaction)
+                store.part(MongoAuditLog).record(event, "ann", "why", transaction)
                 if commits:
                     transaction.commit()
                 return event
@@ -80,23 +82,23 @@ class LifecycleLockstep(TwoStores):
         tenant=TENANT, up_to=st.integers(0, 4), older=st.sampled_from([timedelta(0), UNIT * 3]), limit=st.integers(1, 2)
     )
     def prune(self, tenant: str, up_to: int, older: timedelta, limit: int) -> None:
-        self.both(lambda one: one.store.tenant(tenant).stream.prune(up_to, older, limit))
-        self.both(lambda one: one.store.tenant(tenant).consumers.prune_letters(older, limit))
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).stream.prune(up_to, older, limit))
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).consumers.prune_letters(older, limit))
 
     @rule(tenant=TENANT, after=st.integers(0, 4), consumer=CONSUMER)
     def look(self, tenant: str, after: int, consumer: str) -> None:
-        self.both(lambda one: one.store.tenant(tenant).stream.read_after(after, 2))
-        self.both(lambda one: one.store.tenant(tenant).stream.floor())
-        self.both(lambda one: one.store.tenant(tenant).consumers.look(consumer))
-        self.both(lambda one: one.store.tenant(tenant).consumers.lags())
-        self.both(lambda one: one.store.tenant(tenant).consumers.oldest_unacknowledged())
-        self.both(lambda one: one.store.maintenance.lifecycle_tenants("", 5))
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).stream.read_after(after, 2))
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).stream.floor())
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).consumers.look(consumer))
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).consumers.lags())
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).consumers.oldest_unacknowledged())
+        self.both(lambda one: as_observed(one.store).maintenance.lifecycle_tenants("", 5))
 
     # --- operators ---
 
     @rule(tenant=TENANT, consumer=CONSUMER, start=st.sampled_from(Start))
     def register(self, tenant: str, consumer: str, start: Start) -> None:
-        self.both(lambda one: one.store.tenant(tenant).consumers.register(consumer, start, "ann"))
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).consumers.register(consumer, start, "ann"))
 
     @rule(
         tenant=TENANT,
@@ -111,12 +113,14 @@ class LifecycleLockstep(TwoStores):
                 return consumers.set_paused([consumer], asked, paused=what == "pause")
             return getattr(consumers, what)(consumer, "ann", "why")
 
-        self.both(lambda one: call(one.store.tenant(tenant).consumers))
+        self.both(lambda one: call(as_observed(one.store.tenant(tenant)).consumers))
 
     @rule(tenant=TENANT, number=st.integers(0, 2), what=st.sampled_from(["ask_replay", "ask_replay", "resolve"]))
     def settle_a_letter(self, tenant: str, number: int, what: str) -> None:
         consumer, event_id = self._letter(tenant, number)
-        self.both(lambda one: getattr(one.store.tenant(tenant).consumers, what)(consumer, event_id, "ann", "why"))
+        self.both(
+            lambda one: getattr(as_observed(one.store.tenant(tenant)).consumers, what)(consumer, event_id, "ann", "why")
+        )
 
     @rule(tenant=TENANT, consumer=CONSUMER, forged=st.sampled_from(FORGED))
     def forge(self, tenant: str, consumer: str, forged: dict[str, Any]) -> None:
@@ -127,7 +131,9 @@ class LifecycleLockstep(TwoStores):
 
     @rule(tenant=TENANT, consumer=CONSUMER, owner=st.sampled_from(OWNERS), duration=DURATIONS)
     def lease(self, tenant: str, consumer: str, owner: str, duration: timedelta) -> None:
-        on_twin, on_mongo = self.both(lambda one: one.store.tenant(tenant).consumers.lease(consumer, owner, duration))
+        on_twin, on_mongo = self.both(
+            lambda one: as_observed(one.store.tenant(tenant)).consumers.lease(consumer, owner, duration)
+        )
         if isinstance(on_twin, Lease):
             self.leases.append((tenant, on_twin, on_mongo))
 
@@ -137,7 +143,7 @@ class LifecycleLockstep(TwoStores):
         tenant, leases = self._drawn(data)
 
         def call(one: Harness) -> object:
-            consumers, lease = one.store.tenant(tenant).consumers, leases[one.name]
+            consumers, lease = as_observed(one.store.tenant(tenant)).consumers, leases[one.name]
             if what in {"rest", "idle"}:
                 return consumers.release(lease, idle=what == "idle", delay=delay)
             if what == "fail":
@@ -166,9 +172,9 @@ class LifecycleLockstep(TwoStores):
         def call(one: Harness) -> object:
             store, lease = one.store.tenant(tenant), leases[one.name]
             if inside is None:
-                return store.consumers.acknowledge(lease, **moved)
+                return as_observed(store).consumers.acknowledge(lease, **moved)
             with store.transactions.begin() as transaction:
-                store.consumers.acknowledge_in(transaction, lease, **moved)
+                as_observed(store).consumers.acknowledge_in(transaction, lease, **moved)
                 if inside:
                     transaction.commit()
             return None
@@ -186,7 +192,9 @@ class LifecycleLockstep(TwoStores):
             entry = _entry(store, max(0, read or 0), unreadable=unreadable)
             if entry is None:
                 return None
-            return store.consumers.dead_letter(lease, entry, read=read, attempts=10, failure_class="ValueError")
+            return as_observed(store).consumers.dead_letter(
+                lease, entry, read=read, attempts=10, failure_class="ValueError"
+            )
 
         self.both(call)
 
@@ -199,11 +207,11 @@ class LifecycleLockstep(TwoStores):
         def call(one: Harness) -> object:
             store, lease = one.store.tenant(tenant), leases[one.name]
             if what == "replayed":
-                return store.consumers.replayed(lease, event_id, why="observed")
+                return as_observed(store).consumers.replayed(lease, event_id, why="observed")
             if what == "failed":
-                return store.consumers.replay_failed(lease, event_id, failure_class="ValueError")
+                return as_observed(store).consumers.replay_failed(lease, event_id, failure_class="ValueError")
             with store.transactions.begin() as transaction:
-                store.consumers.replayed_in(transaction, lease, event_id, why="observed")
+                as_observed(store).consumers.replayed_in(transaction, lease, event_id, why="observed")
                 if what == "in":
                     transaction.commit()
             return None
@@ -219,18 +227,20 @@ class LifecycleLockstep(TwoStores):
             return
         self.reconciled.append(leases[self.twin.name])
         self.both(
-            lambda one: one.store.tenant(tenant).consumers.reconciled(leases[one.name], head=head, why="it was told to")
+            lambda one: as_observed(one.store.tenant(tenant)).consumers.reconciled(
+                leases[one.name], head=head, why="it was told to"
+            )
         )
 
     # --- pace and time ---
 
     @rule(tenant=TENANT)
     def wake(self, tenant: str) -> None:
-        self.both(lambda one: one.store.tenant(tenant).consumers.wake(CONSUMERS))
+        self.both(lambda one: as_observed(one.store.tenant(tenant)).consumers.wake(CONSUMERS))
 
     @rule(hold=DURATIONS)
     def due(self, hold: timedelta) -> None:
-        self.both(lambda one: sorted(one.store.maintenance.due_consumers(CONSUMERS, hold, 10)))
+        self.both(lambda one: sorted(as_observed(one.store).maintenance.due_consumers(CONSUMERS, hold, 10)))
 
     @rule(delta=DURATIONS)
     def advance(self, delta: timedelta) -> None:
@@ -245,12 +255,16 @@ class LifecycleLockstep(TwoStores):
 
     def _cursor(self, tenant: str, leases: dict[str, Lease]) -> int | None:
         """Return how far the leased consumer is now."""
-        found = self.twin.store.tenant(tenant).consumers.look(leases[self.twin.name].consumer.consumer_id).consumer
+        found = (
+            as_observed(self.twin.store.tenant(tenant))
+            .consumers.look(leases[self.twin.name].consumer.consumer_id)
+            .consumer
+        )
         return None if found is None else found.cursor
 
     def _letter(self, tenant: str, number: int) -> tuple[str, str]:
         """Return which letter is meant, one that is not there where there are fewer."""
-        letters = self.twin.store.tenant(tenant).consumers.letters()
+        letters = as_observed(self.twin.store.tenant(tenant)).consumers.letters()
         return (letters[number].consumer_id, letters[number].event_id) if number < len(letters) else ("cache", "none")
 
     def shape(self, collection: str, documents: list[Document], now: datetime) -> Any:
@@ -266,8 +280,8 @@ class LifecycleLockstep(TwoStores):
         return sorted(shaped, key=repr) if collection == "run_audit" else shaped
 
 
-def _entry(store: TenantStore, after: int, *, unreadable: bool) -> StreamEntry | None:
-    found = store.stream.read_after(after, 1).entries
+def _entry(store: Tenant, after: int, *, unreadable: bool) -> StreamEntry | None:
+    found = as_observed(store).stream.read_after(after, 1).entries
     if not found:
         return None
     first = found[0]

@@ -5,6 +5,7 @@ from celery import chord
 from celery.exceptions import ChordError, TaskRevokedError
 
 from outbox_core.engine.model.workers import WorkerReport
+from outbox_core.engine.store.audit import MongoAuditLog
 from tests.operations.flows import start
 
 pytestmark = pytest.mark.promise("O12")
@@ -100,7 +101,7 @@ def test_a_signal_is_checked_for_spelling_and_audited(flows, cli, app):
     cli("tasks", "signal", result.id, "approved", '"yes"', *WHY, "--by", "ann")
     flows.work()
     assert flows.result(result) == "yes"
-    (record,) = app.outbox.tenant("default").audit.rows(subject=flows.effect_id(result.id))
+    (record,) = app.outbox.tenant("default").part(MongoAuditLog).rows(subject=flows.effect_id(result.id))
     assert (record.code, record.by, record.why) == ("effect:signalled", "ann", "test")
 
 

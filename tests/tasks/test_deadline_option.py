@@ -12,6 +12,7 @@ from outbox_core.engine.model.deadlines import DEADLINE_AT, DEADLINE_PASSED, Dea
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.store.sweep_codec import UNDO_MISSED, deadline_passed
 from outbox_core.operations.tasks.sweeping import PAGE
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.tasks.sql.rows import decode_row, encode_row
 from outbox_core.worker.upkeep.sweeper import Sweeper
 from tests.tasks.deadlines import HOUR, effects, pass_deadlines, sweep
@@ -334,7 +335,7 @@ def test_a_worker_ends_calls_before_and_after_the_schema_step(app, echo):
     sweeper._step()
     assert (state(app, first), polling.checks_sweep) == ("cancelled", False)
 
-    outbox.store.maintenance.ensure_schema()
+    outbox.store.part(MongoSchema).ensure_schema()
     sweeper._step()
     second = echo.apply_async(deadline="1h", countdown=600)
     assert not polling.poll([""], HOUR, HOUR).needs_sweep

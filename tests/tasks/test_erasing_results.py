@@ -5,6 +5,8 @@ import zlib
 import pytest
 from celery import Task, group
 
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+
 pytestmark = pytest.mark.promise("T25")
 
 MARKER = "erased-marker"
@@ -63,7 +65,7 @@ def test_a_task_that_a_group_has_replaced_keeps_its_result_until_it_is_erased(si
 @pytest.mark.parametrize("times", [1, 30_000])
 def test_a_replaced_task_loses_its_copy_of_a_later_call(site, times):
     site.run(site.replaced_by_group("report", site.call("part", "kept")) | site.call("later", MARKER * times))
-    effects = site.app.outbox.tenant("default").effects
+    effects = site.app.outbox.tenant("default").part(MongoAdministeredEffects)
     before = effects.get("default|#task|report")
     assert MARKER in repr(before) or before["chunks"]
     site.erase("later")
@@ -76,7 +78,7 @@ def test_a_replaced_task_loses_its_copy_of_a_later_call(site, times):
 @pytest.mark.long
 def test_a_large_result_of_a_replaced_task_keeps_its_chunks(site):
     site.run(site.replaced_by_group("report", site.call("part", "x", 9_000_000)), site.call("unrelated", MARKER))
-    effects = site.app.outbox.tenant("default").effects
+    effects = site.app.outbox.tenant("default").part(MongoAdministeredEffects)
     chunks = effects.get("default|#task|report")["chunks"]
     site.erase("unrelated")
     assert effects.get("default|#task|report")["chunks"] == chunks != []

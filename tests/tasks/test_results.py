@@ -14,6 +14,8 @@ from kombu.exceptions import EncodeError
 
 from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.testing import OutboxTest
 from tests.tasks.canvas.shop import OPERATOR, Shop
 from tests.tasks.deployment import pids
@@ -34,7 +36,7 @@ def shop(request, app):
 
 
 def row(shop, result, tenant="default"):
-    return shop.app.outbox.tenant(tenant).effects.get(f"{tenant}|#task|{result.id}")
+    return shop.app.outbox.tenant(tenant).part(MongoAdministeredEffects).get(f"{tenant}|#task|{result.id}")
 
 
 def state(shop, result):
@@ -70,7 +72,7 @@ def test_the_result_is_in_the_document_and_appears_only_with_the_outcome(shop, t
 def reads(shop, monkeypatch):
     """The number of ids or keys in each read of the store."""
     sizes = []
-    store = type(shop.app.outbox.store.results)
+    store = type(shop.app.outbox.store.part(MongoResults))
     for method in (store.tasks, store.values):
 
         def read(self, wanted, *args, original=method, **options):
@@ -152,10 +154,10 @@ def test_the_failure_of_later_steps_survives_an_outage_of_the_values(shop, monke
         raise TransientError("no primary")
 
     with monkeypatch.context() as patch:
-        patch.setattr(type(shop.app.outbox.store.results), "put", unavailable)
+        patch.setattr(type(shop.app.outbox.store.part(MongoResults)), "put", unavailable)
         shop.work()
     assert state(shop, result) == states.PENDING
-    [waiting] = shop.app.outbox.tenant("default").effects.list(state="pending")
+    [waiting] = shop.app.outbox.tenant("default").part(MongoAdministeredEffects).list(state="pending")
     shop.app.outbox.run_now(waiting["_id"], **OPERATOR)
     shop.work()
     assert state(shop, result) == states.FAILURE
@@ -309,7 +311,7 @@ def test_waiting_times_out_and_outlasts_a_store_error(shop, monkeypatch):
         monkeypatch.undo()
         raise TransientError("no primary")
 
-    monkeypatch.setattr(type(shop.app.outbox.store.results), "tasks", unavailable)
+    monkeypatch.setattr(type(shop.app.outbox.store.part(MongoResults)), "tasks", unavailable)
     messages = []
     assert result.get(5, on_message=messages.append) == 1
     assert [(one["task_id"], one["status"]) for one in messages] == [(result.id, states.SUCCESS)]

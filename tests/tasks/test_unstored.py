@@ -10,6 +10,7 @@ from pymongo import MongoClient
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.canvas import batches
 from outbox_core.tasks.canvas.unreached import review_revocations
+from outbox_core.tasks.store.unreached import MongoUnreached
 
 
 @pytest.fixture
@@ -102,7 +103,7 @@ def test_a_call_is_found_in_its_transaction_and_not_after_a_rollback(app, mongo_
 def test_a_member_of_a_wide_chord_is_found_before_a_worker_stores_it(app, kit, listen, echo, monkeypatch):
     monkeypatch.setattr(batches, "BATCH", 2)
     result = chord([*(echo.s() for _ in range(4)), listen.s()], echo.s()).delay()
-    assert app.outbox.store.unreached.holders()
+    assert app.outbox.store.part(MongoUnreached).holders()
     look_up_and_signal(app.outbox, result.parent.results[-1].id)
     kit.run_for("1m")
     assert result.get(1)[0][-1] == [1, 2]

@@ -15,6 +15,7 @@ import redis
 from celery import Celery, chord
 from celery.exceptions import TimeLimitExceeded
 
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.acceptance.stack import ROOT
 from tests.tasks.deployment import free_ports, pids
 from tests.waiting import wait_until
@@ -264,4 +265,4 @@ def test_the_command_line_subscribes_a_task_that_the_app_imports(deploy):
     assert "unknown task or bot 'mail.missing'" in subscribe("--bot=mail.missing").stderr
     assert "missing a required argument: 'event'" in subscribe("--bot=mail.welcome").stderr
     assert subscribe("--bot=mail.welcome", "--args-var=event").returncode == 0
-    assert [one.bot_id for one in shop.app.outbox.tenant("acme").subscriptions.all()] == ["mail.welcome"]
+    assert [one.bot_id for one in shop.app.outbox.tenant("acme").part(MongoSubscriptions).all()] == ["mail.welcome"]

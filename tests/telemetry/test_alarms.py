@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.engine.telemetry.context import LogThrottle
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
 from outbox_core.telemetry.stored_meters import StoredMeters
@@ -26,7 +27,7 @@ pytestmark = pytest.mark.promise("O04")
 
 @pytest.fixture
 def meters(harness: Harness) -> StoredMeters:
-    return StoredMeters(lambda: harness.store.metrics, harness.clock, every_s=None)
+    return StoredMeters(lambda: harness.store.part(MongoMetricsStore), harness.clock, every_s=None)
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ def runtime(harness: Harness, meters: StoredMeters) -> Runtime:
 
 def standing(harness: Harness, meters: StoredMeters) -> dict[str, int]:
     meters.flush()
-    return dict(harness.store.metrics.read(20).alarms)
+    return dict(harness.store.part(MongoMetricsStore).read(20).alarms)
 
 
 def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -76,11 +77,11 @@ def test_a_dead_event_is_logged_once_and_its_alarm_lasts_for_a_while(
     drain_whole(store, runtime)
     assert len(errors(caplog)) == 1
     assert standing(harness, meters) == {"dead_event": 1}
-    assert harness.store.metrics.read(20).dead["event"] == 1
+    assert harness.store.part(MongoMetricsStore).read(20).dead["event"] == 1
     harness.advance(ALARM_ACTIVE_FOR)
     drain_whole(store, runtime)
     assert standing(harness, meters) == {}
-    assert harness.store.metrics.read(20).dead["event"] == 1, "it waits for an operator all the same"
+    assert harness.store.part(MongoMetricsStore).read(20).dead["event"] == 1, "it waits for an operator all the same"
 
 
 def test_the_alarm_for_a_counter_below_its_cursor_lasts_until_the_counter_is_raised(

@@ -30,6 +30,7 @@ from outbox_core.telemetry.logs import apply_format, configure_structlog, format
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.lifecycle import register
+from tests.harness.surroundings import as_observed
 from tests.simulation.play import drain_whole
 
 if TYPE_CHECKING:
@@ -285,5 +286,7 @@ def test_an_observers_lines_carry_its_consumer_whoever_hosts_it(twin: TwinHarnes
     boards.create_card("b", "A card", card_id="c")
     register(store, "mailbox", Start.BEGINNING)
     boards.delete_card("c")
-    observe_lifecycle(store, runtime, Observer(consumer_id="mailbox", start=Start.BEGINNING, function=observe))
+    observe_lifecycle(
+        as_observed(store), runtime, Observer(consumer_id="mailbox", start=Start.BEGINNING, function=observe)
+    )
     assert seen == [{"tenant": ACME, "consumer": "mailbox", "worker": "worker-1"}]

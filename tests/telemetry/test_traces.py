@@ -22,6 +22,7 @@ from outbox_core.engine.model.effect import CLOUDEVENTS
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.errors import DefinitiveError, RetryLater
 from outbox_core.events.append import append_events, append_in_session
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.dead_letters import settle_dead_letters
 from outbox_core.operations.replay import RateLimiter
@@ -31,6 +32,7 @@ from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.otel import MAX_CARRIER_CHARS, MAX_LINKS, OtelSpans
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
+from tests.harness.surroundings import as_observed
 from tests.simulation.play import drain_whole, rows_of, run_turn, run_whole, until_all_settled
 
 if TYPE_CHECKING:
@@ -220,7 +222,7 @@ def test_every_way_to_append_takes_the_context_of_its_caller_along(harness: Harn
         run_in_transaction(store, runtime, lambda transaction: transaction.append(type="t", event_id="in-transaction"))
     with traced.request("card") as of_card:
         boards.create_card("board", "A card", event_id="card-opened")
-    found = {event.event_id: event for event in store.log.read_after(0, 10)}
+    found = {event.event_id: event for event in store.part(MongoEventLog).read_after(0, 10)}
     traces = {event_id: event.trace["traceparent"].split("-")[1] for event_id, event in found.items()}
     assert traces == {"in-transaction": in_transaction, "card-opened": of_card}
 
@@ -234,7 +236,7 @@ def test_an_append_in_a_session_of_the_callers_own_takes_its_context_along(mongo
         session.start_transaction(write_concern=WriteConcern("majority")),
     ):
         append_in_session(store, traced.runtime(), [new_event("e")], session)
-    (event,) = store.log.read_after(0, 1)
+    (event,) = store.part(MongoEventLog).read_after(0, 1)
     assert event.trace["traceparent"].split("-")[1] == trace_id
 
 
@@ -328,7 +330,7 @@ def test_replayed_effects_and_dead_events_run_in_the_trace_of_their_event(harnes
     harness.advance(timedelta(seconds=1))
     said, all_of_them = OperatorRequest(by="ann", why="mended", operation="op"), DeadFilter(until=harness.now())
     report = settle_dead_letters(
-        store, runtime, Settling.REPLAY, said, all_of_them, limiter=RateLimiter(runtime, 1_000)
+        as_observed(store), runtime, Settling.REPLAY, said, all_of_them, limiter=RateLimiter(runtime, 1_000)
     )
     assert report.settled == 2
     run_whole(store, runtime)
@@ -406,7 +408,7 @@ def test_a_tracestate_that_is_too_long_is_left_out_and_the_append_goes_on(harnes
     )
     with trace.use_span(trace.NonRecordingSpan(context)):
         append_events(store, runtime, [new_event("e")])
-    (event,) = store.log.read_after(0, 1)
+    (event,) = store.part(MongoEventLog).read_after(0, 1)
     assert set(event.trace) == {"traceparent"}
 
 
@@ -459,7 +461,7 @@ def test_without_a_provider_the_appenders_context_is_propagated(harness: Harness
     with trace.use_span(trace.NonRecordingSpan(theirs)):
         append_events(store, runtime, [new_event("with")])
     append_events(store, runtime, [new_event("without")])
-    with_, without = store.log.read_after(0, 2)
+    with_, without = store.part(MongoEventLog).read_after(0, 2)
     assert with_.trace == {"traceparent": f"00-{17:032x}-{23:016x}-01"}
     assert without.trace == {}
 

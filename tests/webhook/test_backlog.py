@@ -10,6 +10,7 @@ from outbox_core.events.store.model import Backlog
 from outbox_core.operations.health.store.deployment import MongoRestore
 from outbox_core.subscriptions.endpoints import endpoint_key
 from outbox_core.subscriptions.launching import read_context
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.engine.run.owed import owed
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, materialize, run_record, said, settle_claim
@@ -81,7 +82,7 @@ def test_only_deliveries_that_are_still_due_are_advanced(harness):
     front = harness.now() - LEASE
     for place, effect_id in enumerate(ids):
         harness.change("trigger_effects", effect_id, not_before=front + timedelta(seconds=place))
-    subscriptions = harness.acme.subscriptions
+    subscriptions = harness.acme.part(MongoSubscriptions)
     senders = [harness.row(ids[0])["bot_id"]]
     assert subscriptions.due_deliveries(Backlog("", 0), senders) == {"sub": ids}
     assert subscriptions.due_deliveries(Backlog("", 0), ["another"]) == {}

@@ -23,6 +23,7 @@ from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.events.append import append_events, new_event
 from outbox_core.handlers import load_bots, registry
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.webhook import sending
 from outbox_core.webhook.sending import NotDeliveredError, Target, send
 from tests.harness.base import ACME
@@ -84,7 +85,7 @@ def owed(harness: Harness, event_id: str = "order.17", **rule_vars: Any) -> str:
 
 def played(harness: Harness, effect_id: str) -> Document:
     until_all_settled(harness, harness.acme, runtime_of(harness))
-    found: Document = dict(harness.acme.effects.get(effect_id))
+    found: Document = dict(harness.acme.part(MongoAdministeredEffects).get(effect_id))
     return found
 
 

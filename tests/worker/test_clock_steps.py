@@ -15,8 +15,10 @@ from outbox_core.errors import TransientError
 from outbox_core.local.memory.clock import MemoryClock
 from outbox_core.operations.health.clock import clock_difference, future_times
 from outbox_core.operations.health.doctor import Doctor
+from outbox_core.operations.health.store.future_times import MongoFutureTimes
 from outbox_core.schema.lease import SchemaLease
 from outbox_core.subscriptions.bots import Bot
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.testing import OutboxTest
 from outbox_core.worker.upkeep import clock_steps
 from outbox_core.worker.upkeep.clock_steps import ClockSteps
@@ -136,7 +138,7 @@ def test_a_worker_that_starts_completes_an_interrupted_correction(app, kit, note
     kit.advance(HOUR)
     for number in range(10):
         app.outbox.schedule_task(f"note-{number}", note.s(), every="1m")
-    schedules = app.outbox.store.task_schedules
+    schedules = app.outbox.store.part(MongoTaskSchedules)
     page = schedules.page
 
     def killed_after_first_page(prefix, after, limit):
@@ -180,7 +182,7 @@ def test_a_rate_continues_and_is_not_exceeded(harness):
     quota = Quota("mail", rate_limit="1/m")
     assert grant(store, quota, "before") == 1
     harness.step_server_clock_back(HOUR)
-    assert store.future_times.correct(Timed.LIMITS, harness.now()) == 1
+    assert store.part(MongoFutureTimes).correct(Timed.LIMITS, harness.now()) == 1
     assert grant(store, quota, "at once") == 0
     harness.advance(MINUTE + timedelta(seconds=1))
     assert grant(store, quota, "later") == 1
@@ -189,7 +191,7 @@ def test_a_rate_continues_and_is_not_exceeded(harness):
 def test_a_permit_whose_claim_is_over_ends_as_usual(harness):
     grant(harness.store, Quota("mail", concurrency=1), "before")
     harness.step_server_clock_back(HOUR)
-    harness.store.future_times.correct(Timed.LIMITS, harness.now())
+    harness.store.part(MongoFutureTimes).correct(Timed.LIMITS, harness.now())
     (permit,) = harness.store.limiters.read("mail").permits
     row = {"state": "pending", "claim_id": None}
     assert (permit.effect_id, permit.claim_id) == ("before-0", "before")
@@ -206,7 +208,7 @@ def test_only_a_hold_that_was_over_is_removed(harness):
         grant(store, Quota(key, rate_limit="1/s"), "before")
     harness.step_server_clock_back(HOUR)
     effects.hold_limiter("new", MINUTE, "task")
-    store.future_times.correct(Timed.LIMITS, harness.now())
+    store.part(MongoFutureTimes).correct(Timed.LIMITS, harness.now())
     assert store.limiters.controls().holds.keys() == {"in-force", "new"}
     assert "outbox limits release" in future_times(store).fix
 
@@ -347,7 +349,7 @@ def test_a_consumer_is_polled_again(harness):
     register(harness.acme, "search")
     harness.step_server_clock_back(HOUR)
     assert "consumers" in future_times(harness.store).text
-    harness.store.future_times.correct(Timed.CONSUMERS, harness.now())
+    harness.store.part(MongoFutureTimes).correct(Timed.CONSUMERS, harness.now())
     (cursor,) = harness.raw("lifecycle_consumer_cursors")
     assert cursor["next_poll_at"] <= harness.now()
 
@@ -399,7 +401,7 @@ def test_a_failure_delays_only_its_own_kind_and_is_retried(app, kit, monkeypatch
             raise TransientError("locked")
         return 0
 
-    monkeypatch.setattr(store.future_times, "correct", correct)
+    monkeypatch.setattr(store.part(MongoFutureTimes), "correct", correct)
     steps = ClockSteps(store, app.outbox.runtime)
     for _ in range(3):
         steps.correct()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.operations.upkeep import ticks as drains_module
 from outbox_core.operations.upkeep import ticks as repair_module
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
@@ -36,7 +37,7 @@ def test_an_event_that_is_appended_as_the_flag_is_cleared_is_drained_at_once(har
     second: list[DrainReport | None] = []
 
     def clear_then_append(reached_seq: int) -> bool:
-        cleared = store.log.clear_undrained(reached_seq)
+        cleared = store.part(MongoEventLog).clear_undrained(reached_seq)
         append(store, runtime, "b")
         second.append(drain_tenant(store, runtime))
         return cleared
@@ -56,7 +57,7 @@ def test_a_drain_that_must_end_as_more_is_appended_hints_for_it(harness: Harness
     def append_then_clear(reached_seq: int) -> bool:
         append(store, runtime, "b")
         harness.hints.sent.clear()
-        return store.log.clear_undrained(reached_seq)
+        return store.part(MongoEventLog).clear_undrained(reached_seq)
 
     assert drain(with_calls(store, "log", clear_undrained=append_then_clear), runtime).reached_seq == 1
     assert harness.hints.sent == [("turn", ACME, None)]
@@ -71,8 +72,8 @@ def test_a_drain_that_loses_the_race_for_an_unmoved_cursor_keeps_the_undrained_f
 
     def commit_late(read: Any, **values: Any) -> bool:
         if not commits:
-            store.progress.commit(read, seq=read.seq, marks=(), poison=read.poison, entry=None)
-        commits.append(store.progress.commit(read, **values))
+            store.part(MongoDrainProgress).commit(read, seq=read.seq, marks=(), poison=read.poison, entry=None)
+        commits.append(store.part(MongoDrainProgress).commit(read, **values))
         return commits[-1]
 
     assert drain(with_calls(store, "progress", commit=commit_late), runtime).step is Step.CAUGHT_UP
@@ -84,13 +85,13 @@ def test_a_drain_that_loses_the_race_for_an_unmoved_cursor_keeps_the_undrained_f
 def test_only_numbers_that_were_read_to_be_missing_are_filled(harness: Harness) -> None:
     """Beyond a full batch nothing was read."""
     store, runtime = harness.acme, harness.runtime(event_batch=3)
-    allocation = store.log.allocate(9)
-    store.log.insert([event(seq, now=allocation.now) for seq in allocation.seqs if seq != 2])
+    allocation = store.part(MongoEventLog).allocate(9)
+    store.part(MongoEventLog).insert([event(seq, now=allocation.now) for seq in allocation.seqs if seq != 2])
     filled: list[list[int]] = []
 
     def fill(seqs: Sequence[int], **options: bool) -> int:
         filled.append(list(seqs))
-        return store.log.fill(seqs, **options)
+        return store.part(MongoEventLog).fill(seqs, **options)
 
     watched = with_calls(store, "log", fill=fill)
     drain(watched, runtime)
@@ -115,7 +116,7 @@ def test_a_drain_that_must_end_sends_a_hint_for_the_rest(harness: Harness) -> No
 def test_a_drain_that_got_no_further_than_a_gap_leaves_it_to_the_tick(harness: Harness) -> None:
     """A hint would bring the next one at once, for as long as the grace."""
     store, runtime = harness.acme, harness.runtime()
-    store.log.allocate(1)
+    store.part(MongoEventLog).allocate(1)
     append(store, runtime, "b")
     harness.hints.sent.clear()
     assert drain(store, runtime).step is Step.WAITING
@@ -164,7 +165,7 @@ def test_a_subscription_created_before_an_append_matches_it_during_a_drain(harne
         if not ruled:
             ruled.append(add_subscription(store, subscription("s")).rule.sub_id)
             append(store, runtime, "b")
-        return store.log.read_after(seq, limit)
+        return store.part(MongoEventLog).read_after(seq, limit)
 
     drain(with_calls(store, "log", read_after=rule_then_read), runtime)
     assert cursor_of(harness, ACME) == 2

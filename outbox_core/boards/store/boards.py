@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
     from bson.raw_bson import RawBSONDocument
     from pymongo.collection import Collection
-    from pymongo.database import Database
 
     from outbox_core.boards.model import Binding, Board, Card
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Tenant
 
 
 class MongoBoards:
@@ -38,9 +38,9 @@ class MongoBoards:
     The BoardStore in the boards collection.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._tenant = tenant_id
-        self._boards = database["boards"]
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._boards = tenant.database["boards"]
 
     def get(self, board_id: str, transaction: Transaction | None = None) -> Board:
         """Return the board, or raise BoardNotFoundError."""
@@ -91,9 +91,9 @@ class MongoCards:
     The CardStore in board_cards.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._tenant = tenant_id
-        self._cards = database["board_cards"]
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._cards = tenant.database["board_cards"]
 
     def standing(self, card_ids: Iterable[str]) -> frozenset[str]:
         """Return the ids of cards that exist and are not deleted, in one majority read."""

@@ -14,7 +14,7 @@ from outbox_core.engine.limits.survey import Source
 if TYPE_CHECKING:
     from outbox_core.engine.dispatch.due import Turn
     from outbox_core.engine.dispatch.planner import NextClaim, Planner
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 
 class BackfillTurns:
@@ -23,7 +23,7 @@ class BackfillTurns:
     Priorities order only the effects of one claim, so a live effect would otherwise wait for every tenant's turn.
     """
 
-    def __init__(self, store: EngineStore, planner: Planner, default_queue: str) -> None:
+    def __init__(self, store: Store, planner: Planner, default_queue: str) -> None:
         self._default_queue = default_queue
         self._store = store
         self._planner = planner

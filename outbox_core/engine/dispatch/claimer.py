@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.settle.settler import Settler
     from outbox_core.engine.store.finding import WorkFinder
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 
 class Claimer:
@@ -54,7 +54,7 @@ class Claimer:
 
     def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
-        store: EngineStore,
+        store: Store,
         finder: WorkFinder,
         runtime: EngineRuntime,
         held: HeldJobs,

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.controls import Controls
     from outbox_core.engine.model.polled import Polled, Waiting
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 _MARKED_PER_POLL = 5_000
 
@@ -32,7 +32,7 @@ class ClosedQueues:
     because the calls of a batch are never parked.
     """
 
-    def __init__(self, store: EngineStore, runtime: EngineRuntime) -> None:
+    def __init__(self, store: Store, runtime: EngineRuntime) -> None:
         self._runtime = runtime
         self._store = store
         self._searches = SearchGap(runtime.clock, timings.SEARCH_COST, runtime.limits.sweep_tick.total_seconds())

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.finding import WorkFinder
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 
 _log = logging.getLogger("outbox.dispatcher")
@@ -54,7 +54,7 @@ class Dispatcher:
 
     def __init__(
         self,
-        store: EngineStore,
+        store: Store,
         finder: WorkFinder,
         runtime: EngineRuntime,
         pool: Pool,

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 _REMEMBERED_CLAIMS = 1_000
 _BACKFILL_CHECKS = 4
@@ -73,7 +73,7 @@ class Planner:
     """
 
     def __init__(
-        self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
+        self, store: Store, runtime: EngineRuntime, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
     ) -> None:
         self._store = store
         self._runtime = runtime

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.engine.store.handles import EngineStore
     from outbox_core.engine.store.polling import Polling
+    from outbox_core.engine.store.store import Store
 
 HORIZON = timedelta(seconds=timings.HORIZON_S)
 
@@ -44,7 +44,7 @@ class Poller:
     """
 
     def __init__(
-        self, store: EngineStore, polling: Polling, runtime: EngineRuntime, pool: Pool, peers: Peers, standby: Standby
+        self, store: Store, polling: Polling, runtime: EngineRuntime, pool: Pool, peers: Peers, standby: Standby
     ) -> None:
         self._store = store
         self._polling = polling

@@ -13,13 +13,13 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 
 class Unblocker:
     """The loop that unblocks effects, in the tenants that are announced to this worker or that no worker handles."""
 
-    def __init__(self, store: EngineStore, runtime: EngineRuntime, pool: Pool, peers: Peers) -> None:
+    def __init__(self, store: Store, runtime: EngineRuntime, pool: Pool, peers: Peers) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool

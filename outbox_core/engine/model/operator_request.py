@@ -16,6 +16,9 @@ _MAX_BY_CHARS = 200
 
 _MAX_WHY_CHARS = 300
 
+MAX_WHY_CHARS = 300
+"""Maximum stored length of an operator's reason or a consumer's stop reason."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OperatorRequest:

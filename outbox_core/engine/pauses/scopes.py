@@ -13,14 +13,14 @@ import re
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import ALL_TENANTS, as_id, is_built_in, is_id, join_key, require_id, task_bot_id
 from outbox_core.common.pickles import with_newer_fields
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
     from datetime import datetime
 
 
@@ -231,10 +231,3 @@ def holds_tenant(pauses: Iterable[Scope]) -> bool:
 def may_hold_tasks(scopes: Iterable[Scope], tenant_id: str) -> bool:
     """Return whether any scope can cover the tenant's tasks."""
     return any(scope.kind in HOLDING_TASKS and scope.applies_to(tenant_id) for scope in scopes)
-
-
-class PauseReads(Protocol):
-    """The reader of all tenants' active pauses. The engine only obeys pauses; operators set and lift them."""
-
-    def all(self) -> Sequence[Pause]:
-        """Return all active pauses, including those of consumers, sorted by kind, tenant and name."""

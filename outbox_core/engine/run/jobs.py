@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
-    from outbox_core.engine.store.handles import EngineGroup, EngineTenants
+    from outbox_core.engine.store.store import Group, Stores
 
     TenantPauses = Mapping[str, frozenset[Scope]]
 
@@ -40,12 +40,12 @@ _UNTIL_SWEPT = timedelta(minutes=1)
 
 
 def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatcher has
-    stores: EngineTenants,
+    stores: Stores,
     runtime: EngineRuntime,
     held: HeldJobs,
     claim: Claim,
     pauses: TenantPauses,
-    group: EngineGroup | None = None,
+    group: Group | None = None,
     known: Mapping[str, object] | None = None,
     *,
     redirects: Sequence[Redirect] = (),
@@ -138,7 +138,7 @@ def check_effect(runtime: EngineRuntime, job: Job, pauses: frozenset[Scope]) -> 
     return runtime.kind(effect).check(runtime, job, pauses)
 
 
-def run_effect(stores: EngineTenants, runtime: EngineRuntime, job: Job) -> Result:
+def run_effect(stores: Stores, runtime: EngineRuntime, job: Job) -> Result:
     """Run a job that `check_effect` has allowed, and return its result. Errors of user code become outcomes.
 
     If the worker dies during the run, the lease expires, and the effect is reclaimed and runs again with the same id.

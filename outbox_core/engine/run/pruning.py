@@ -14,10 +14,8 @@ from outbox_core.errors import OutboxError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from datetime import timedelta
 
-    from outbox_core.feature_runtime import Runtime
-    from outbox_core.operations.retention.store.events import MongoRetention
+    from outbox_core.engine.runtime import EngineRuntime
 
 MAX_QUEUED = 1_000
 _PAGE = 100
@@ -36,7 +34,7 @@ class Pass(NamedTuple):
 
 
 def prune_tenants(
-    runtime: Runtime, start: Pass, tenants: Callable[[str, int], Sequence[str]], prune: Callable[[str], bool]
+    runtime: EngineRuntime, start: Pass, tenants: Callable[[str, int], Sequence[str]], prune: Callable[[str], bool]
 ) -> None:
     """Call `prune` for each tenant, round robin, until it returns False. Raises TransientError during an outage."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
@@ -67,12 +65,3 @@ def prune_tenants(
             if runtime.hints.prune_more(Pass(start.what, after, list(queued))) or runtime.stopping():
                 return
             listed = False
-
-
-def prune_events(store: MongoRetention, runtime: Runtime, start: Pass, keep: timedelta) -> None:
-    """Continue a pass over the events that are older than `keep`."""
-
-    def prune(tenant_id: str) -> bool:
-        return store.prune_events(tenant_id, keep, runtime.limits.prune_batch)
-
-    prune_tenants(runtime, start, store.event_tenants, prune)

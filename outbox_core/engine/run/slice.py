@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.engine.store.handles import EngineTenant, EngineTenants
+    from outbox_core.engine.store.store import Stores, Tenant
 
 _log = logging.getLogger("outbox.slice")
 
@@ -47,7 +47,7 @@ class SliceReport:
 
 
 def run_slice(
-    store: EngineTenant, runtime: EngineRuntime, queue: str = "", admission: Admission | None = None
+    store: Tenant, runtime: EngineRuntime, queue: str = "", admission: Admission | None = None
 ) -> SliceReport | None:
     """Run a tenant's due effects for about SLICE_TIME. Returns None if the tenant is paused.
 
@@ -57,7 +57,7 @@ def run_slice(
     pauses = store.pauses()
     if holds_tenant(pauses):
         return None
-    stores: EngineTenants = admission.store.tenant if admission else lambda _: store
+    stores: Stores = admission.store.tenant if admission else lambda _: store
     held = HeldJobs(stores, runtime)
     if admission is not None:
         held.on_unused = partial(refund, admission.store, runtime)
@@ -95,7 +95,7 @@ def run_slice(
 
 
 def _claim(
-    store: EngineTenant, runtime: EngineRuntime, queue: str, admission: Admission | None, *, crowded: bool
+    store: Tenant, runtime: EngineRuntime, queue: str, admission: Admission | None, *, crowded: bool
 ) -> Claim | None:
     limits = runtime.limits
     if admission is None:
@@ -118,7 +118,7 @@ def _claim(
 
 
 def _run_claim(
-    stores: EngineTenants, runtime: EngineRuntime, held: HeldJobs, claim: Claim, pauses: Mapping[str, frozenset[Scope]]
+    stores: Stores, runtime: EngineRuntime, held: HeldJobs, claim: Claim, pauses: Mapping[str, frozenset[Scope]]
 ) -> None:
     if not claim.effects:
         return
@@ -130,7 +130,7 @@ def _run_claim(
         _patiently(runtime, held.flush)
 
 
-def _run_jobs(stores: EngineTenants, runtime: EngineRuntime, held: HeldJobs, jobs: Sequence[Job]) -> None:
+def _run_jobs(stores: Stores, runtime: EngineRuntime, held: HeldJobs, jobs: Sequence[Job]) -> None:
     """Run the jobs in order, writing their outcomes after each SETTLE_INTERVAL (E50)."""
     interval_s = runtime.limits.settle_interval.total_seconds()
     written_at = runtime.clock.monotonic()

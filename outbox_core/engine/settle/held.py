@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Settlement
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.effects import MongoEffectStore
-    from outbox_core.engine.store.handles import EngineTenants
+    from outbox_core.engine.store.store import Stores
 
 
 _DROPPED_BEFORE_THE_RUN = (DropReason.EXPIRED, DropReason.LABEL_SPENT, DropReason.CARD_GONE)
@@ -76,7 +76,7 @@ class HeldJobs:
 
     def __init__(
         self,
-        stores: EngineTenants,
+        stores: Stores,
         runtime: EngineRuntime,
         effects_of: Callable[[Sequence[str]], MongoEffectStore] | None = None,
     ) -> None:

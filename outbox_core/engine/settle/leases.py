@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 
 class Leases:
     """The loops that maintain a worker's leases. Each has a thread, so that no other write can delay a renewal."""
 
     def __init__(
-        self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, pool: Pool, on_reclaimed: Callable[[], None]
+        self, store: Store, runtime: EngineRuntime, held: HeldJobs, pool: Pool, on_reclaimed: Callable[[], None]
     ) -> None:
         self._held = held
         self._pool = pool

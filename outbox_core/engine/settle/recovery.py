@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.effects import MongoEffectStore
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -80,9 +80,7 @@ class Recovery:
     it has gone, they get a whole series in which to renew.
     """
 
-    def __init__(
-        self, store: EngineStore, runtime: EngineRuntime, held: HeldJobs, on_reclaimed: Callable[[], None]
-    ) -> None:
+    def __init__(self, store: Store, runtime: EngineRuntime, held: HeldJobs, on_reclaimed: Callable[[], None]) -> None:
         self._store = store
         self._leases = store.maintenance.leases
         self._runtime = runtime

@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.effects import MongoEffectStore
-    from outbox_core.engine.store.handles import EngineTenants
     from outbox_core.engine.store.protocols import Claims
+    from outbox_core.engine.store.store import Stores
     from outbox_core.engine.workflows.resuming import Resumption
 
 _log = logging.getLogger("outbox.slice")
@@ -59,7 +59,7 @@ class OutcomeWriter:
 
     def __init__(
         self,
-        stores: EngineTenants,
+        stores: Stores,
         runtime: EngineRuntime,
         effects_of: Callable[[Sequence[str]], MongoEffectStore] | None,
     ) -> None:

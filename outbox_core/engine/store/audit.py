@@ -20,12 +20,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
-    from pymongo.database import Database
-
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.audit_codec import AuditRecord
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.observers.events import LifecycleEvent
-    from outbox_core.store import AuditRecord
 
 AUDIT = "run_audit"
 _AT_ONCE = 1_000
@@ -37,9 +36,9 @@ class MongoAuditLog:
     The AuditLog in MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._tenant = tenant_id
-        self._audit = database[AUDIT]
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._audit = tenant.database[AUDIT]
 
     def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
         """Record a change in the transaction, with the event type as its code.

@@ -2,19 +2,33 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.times import Time
+from outbox_core.engine.model.operator_request import MAX_WHY_CHARS
 from outbox_core.engine.mongo.decoding import StoredDocument, Text
-from outbox_core.observers.states import MAX_WHY_CHARS
-from outbox_core.store import AuditRecord
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AuditRecord:
+    """What was done, to what, by whom and why. `subject` is a card, or a consumer; `detail` holds ids and counts."""
+
+    tenant_id: str
+    audit_id: str
+    code: str
+    subject: str
+    at: datetime
+    by: str = ""
+    why: str = ""
+    detail: Mapping[str, str | int]
 
 
 class AuditDocument(StoredDocument):

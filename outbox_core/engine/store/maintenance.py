@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateOne
 from pymongo.errors import OperationFailure, PyMongoError
 
-from outbox_core.common.ids import ALL_TENANTS, is_id
+from outbox_core.common.ids import is_id
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.chunks import CHUNK_CHECK
 from outbox_core.engine.model.deadlines import DEADLINE_AT
@@ -30,11 +30,6 @@ from outbox_core.engine.store.sweep_codec import UNDO_CHECKED, UNDO_MISSED, dead
 from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
 from outbox_core.engine.workflows.store.chords_codec import CHORDS
 from outbox_core.engine.workflows.store.pages import is_page
-from outbox_core.observers.consumers import LetterState
-from outbox_core.observers.store.codec import CURSORS, LETTERS, SEQUENCES
-from outbox_core.observers.store.due import due_consumers
-from outbox_core.operations.retention.store.events import MongoRetention
-from outbox_core.schema.steps import apply_steps, pending_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -59,7 +54,6 @@ class MongoMaintenance:
         self._cache_bytes: int | None = None
         self._cache_read_at = -math.inf
         self.leases = MongoLeases(database)
-        self.retention = MongoRetention(database)
 
     def now(self) -> datetime:
         return server_now(self._database)
@@ -93,14 +87,6 @@ class MongoMaintenance:
         with translated():
             result = self._tolerant("ticks").update_one({"_id": name}, update, upsert=True)
         return result.modified_count == 1 or result.upserted_id is not None
-
-    def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """Return tenants whose undrained flag is set. Idle tenants add no cost."""
-        query = {"undrained": True, "tenant_id": {"$gt": after}}
-        with translated():
-            found = self._tolerant("event_sequences").find(query, {"_id": 0, "tenant_id": 1})
-            tenants = [document["tenant_id"] for document in found.sort("tenant_id", 1).limit(limit)]
-        return [tenant for tenant in tenants if is_id(tenant)]
 
     def due_tenants(self) -> Sequence[str]:
         """Return tenants with a live effect that is due or can never become due, longest due first."""
@@ -266,35 +252,8 @@ class MongoMaintenance:
             with translated():
                 self._database[EFFECTS].update_one(unchanged, {"$set": {UNDO_CHECKED: True}}, hint=BY_ID)
 
-    def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
-        """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
-
-        Scans up to `limit` counters after `after`. The second value is "" when none remain.
-        """
-        join = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}
-        is_ahead = {"$gt": [_number("last_seq"), _number("reached")]}
-        lagging = [
-            {"$match": {"undrained": {"$ne": True}}},
-            {"$lookup": join},
-            {"$set": {"reached": {"$first": "$cursor.seq"}}},
-            {"$match": {"$expr": is_ahead}},
-            {"$project": {"_id": 1}},
-        ]
-        page = [{"$group": {"_id": None, "count": {"$sum": 1}, "last": {"$max": "$_id"}}}, {"$match": {"count": limit}}]
-        stages: list[dict[str, Any]] = [{"$match": {"_id": {"$gt": after}}}, {"$sort": {"_id": 1}}, {"$limit": limit}]
-        with translated():
-            (found,) = self._tolerant("event_sequences").aggregate(
-                [*stages, {"$facet": {"lagging": lagging, "full": page}}]
-            )
-        tenants = [one["_id"] for one in found["lagging"] if is_id(one["_id"])]
-        last_scanned = found["full"][0]["last"] if found["full"] else ""
-        return tenants, last_scanned
-
     def _tolerant(self, collection: str) -> Collection[dict[str, Any]]:
         return self._database[collection].with_options(codec_options=TOLERANT)
-
-    def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
-        return due_consumers(self._database, self._limits, consumer_ids, hold, limit)
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants that have a log, a cursor or effects."""
@@ -309,61 +268,6 @@ class MongoMaintenance:
             in_page["$lte"] = with_events[limit - 1]
         tenants |= self._with_effects(State, in_page)
         return sorted(filter(is_id, tenants))[:limit]
-
-    def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
-        found: set[Any] = set()
-        for collection, state in (("trigger_effects", State.FAILED), (LETTERS, LetterState.UNRESOLVED)):
-            pipeline: list[dict[str, Any]] = [
-                {"$match": {"tenant_id": {"$gt": after}, "state": state.value}},
-                {"$group": {"_id": "$tenant_id"}},
-                {"$sort": {"_id": 1}},
-                {"$limit": limit},
-            ]
-            with translated():
-                found |= {one["_id"] for one in self._tolerant(collection).aggregate(pipeline, hint="dead")}
-        return sorted(filter(is_id, found))[:limit]
-
-    def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
-        with translated():
-            found = self._database[SEQUENCES].find({"_id": {"$gt": after}}, {"_id": 1}).sort("_id", 1).limit(limit)
-            return [counter["_id"] for counter in found.batch_size(limit + 1)]
-
-    def tenants_without(self, consumer_id: str, limit: int) -> Sequence[str]:
-        registered = [{"$match": {"consumer_id": consumer_id}}, {"$project": {"_id": "$tenant_id", "consumer_id": 1}}]
-        pipeline: list[dict[str, Any]] = [
-            {"$project": {"_id": 1}},
-            {"$unionWith": {"coll": CURSORS, "pipeline": registered}},
-            {"$group": {"_id": "$_id", "consumer_id": {"$max": "$consumer_id"}}},
-            {"$match": {"consumer_id": None}},
-            {"$limit": limit},
-        ]
-        with translated():
-            return [one["_id"] for one in self._tolerant(SEQUENCES).aggregate(pipeline) if is_id(one["_id"])]
-
-    def audit_tenants(self, after: str, limit: int) -> Sequence[str]:
-        pipeline: list[dict[str, Any]] = [{"$match": {"tenant_id": {"$gt": after}}}, {"$group": {"_id": "$tenant_id"}}]
-        with translated():
-            found = [one["_id"] for one in self._tolerant(AUDIT).aggregate(pipeline, hint="by_time")]
-        return sorted(tenant for tenant in found if is_id(tenant) or tenant == ALL_TENANTS)[:limit]
-
-    def prune_audit(self, tenant_id: str, older_than: timedelta, limit: int) -> int:
-        audit = self._tolerant(AUDIT)
-        old = {"tenant_id": tenant_id, "at": {"$lt": self.now() - older_than}}
-        with translated():
-            found = audit.find(old, ["_id"]).sort("at").hint("by_time").limit(limit).batch_size(limit)
-            ids = [record["_id"] for record in found]
-            return audit.delete_many({"_id": {"$in": ids}, **old}, hint=BY_ID).deleted_count if ids else 0
-
-    def ensure_schema(self, *, needed_only: bool = False) -> Sequence[str]:
-        return apply_steps(self._database, needed_only=needed_only)
-
-    def pending_schema(self) -> Sequence[str]:
-        return pending_steps(self._database)
-
-
-def _number(field: str) -> dict[str, Any]:
-    """Read a counter, using 0 if it is missing or malformed so that the scan continues."""
-    return {"$convert": {"input": f"${field}", "to": "long", "onError": 0, "onNull": 0}}
 
 
 def _due_order(due: Any) -> float:  # noqa: ANN401 - any stored value

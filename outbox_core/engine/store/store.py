@@ -1,70 +1,58 @@
-"""The MongoDB store. All tenants share one database.
+"""The handles through which all code reaches MongoDB: for all tenants, for one tenant and for several.
 
-The parts that store a task's call are built at once. Each other part is imported and built on first use, without I/O,
-so that a process which only sends tasks does not load it. `import_all_parts` runs when a worker starts, and before any
-fork.
+All tenants share one database. A handle has the engine's queries as attributes. A feature asks it for the class that
+has its own, as in `tenant.part(MongoCards)`, so the engine names no feature. A module that a sender loads imports that
+class inside the function, because a process that only sends tasks must not pay for the features that it does not use.
 """
-# ruff: noqa: PLC0415 - see above
 
 from __future__ import annotations
 
 import os
-import threading
-from functools import cache, cached_property, lru_cache
+from functools import cache, lru_cache
 from importlib import import_module
-from pkgutil import walk_packages
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
 
-from outbox_core.common.ids import ALL_TENANTS, require_id
+from outbox_core.common.ids import require_id
 from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.limits.store.lines_mongo import MongoLines
 from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
 from outbox_core.engine.mongo.relay_session import TransactionsWithRelays
 from outbox_core.engine.mongo.sessions import CallersSessions
+from outbox_core.engine.pauses.store.pauses_mongo import MongoPauseReads
 from outbox_core.engine.store.effects import MongoEffectStore
+from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.engine.store.workers import MongoWorkers
-from outbox_core.errors import InvariantError
-from outbox_core.tasks.output.flushing import Flusher
-from outbox_core.tasks.output.polling import OutputPoller
-from outbox_core.tasks.parameters import KnownParameters
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from pymongo.database import Database
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.engine.store.maintenance import MongoMaintenance
-    from outbox_core.events.store.feed import MongoEventFeed
-    from outbox_core.events.store.pauses import MongoPauses
-    from outbox_core.events.store.schedules import MongoSchedules
-    from outbox_core.operations.events.store.search import MongoEventSearch
-    from outbox_core.operations.health.store.future_times import MongoFutureTimes
-    from outbox_core.operations.health.store.write_probe import MongoWriteProbe
-    from outbox_core.operations.limits.store.changes import MongoLimitAdmin
-    from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
-    from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
-    from outbox_core.operations.tasks.store.search import MongoSearch
-    from outbox_core.operations.tasks.store.workflows import MongoWorkflows
-    from outbox_core.store import TenantStore
-    from outbox_core.subscriptions.store.declarations import MongoDeclarations
-    from outbox_core.subscriptions.store.group import MongoGroup
-    from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions, SubscriptionHistory
-    from outbox_core.tasks.output.store.pages import MongoOutput
-    from outbox_core.tasks.periodic.store import MongoTaskSchedules
-    from outbox_core.tasks.store.results import MongoResults
-    from outbox_core.tasks.store.unreached import MongoUnreached
+    from outbox_core.engine.pauses.scopes import Scope
+
+_T = TypeVar("_T")
 
 _CACHED_HANDLES = 1_024
-"""Each handle builds about twenty driver objects."""
+"""The parts of one tenant's handle build up to about twenty driver objects."""
 
 
-class MongoStore:
-    """All tenants of one database.
+class Handle:
+    """Keeps one instance of each class of queries. Creating a handle or a part causes no I/O."""
 
-    The Store over a database handle from `client.connect`.
-    """
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self.database = database
+        self._parts: dict[object, object] = {}
+
+    def part(self, kind: Callable[[Self], _T]) -> _T:
+        """Return the result of `kind(self)`, which is kept from the first use."""
+        return cast("_T", self._parts.get(kind) or self._parts.setdefault(kind, kind(self)))
+
+
+class Store(Handle):
+    """All tenants of a database from `client.connect`. An invalid tenant id raises InvalidInputError."""
 
     def __init__(
         self,
@@ -74,244 +62,80 @@ class MongoStore:
         entropy: Entropy,
         callers: CallersSessions | None = None,
     ) -> None:
-        self.database = database
-        self._limits = limits
-        self._clock = clock
-        self._entropy = entropy
+        super().__init__(database)
+        self.limits = limits
+        self.clock = clock
+        self.entropy = entropy
         self.transactions = TransactionsWithRelays(database, limits, callers or CallersSessions(database, clock))
+        self.maintenance = MongoMaintenance(database, limits)
+        self.pauses = MongoPauseReads(database)
         self.workers = MongoWorkers(database, clock)
-        self.parameters = KnownParameters(self.workers, clock)
         self.limiters = MongoLimiters(database)
         self.surveys = MongoSurveys(database)
         self.lines = MongoLines(database)
-        self._handle = lru_cache(maxsize=_CACHED_HANDLES)(self._new_handle)
-        self._writer = lru_cache(maxsize=_CACHED_HANDLES)(self._new_writer)
+        self._tenant = lru_cache(maxsize=_CACHED_HANDLES)(lambda tenant_id: Tenant(self, tenant_id))
+
+    def tenant(self, tenant_id: str) -> Tenant:
+        """Return a tenant's handle."""
+        return self._tenant(require_id(tenant_id, "tenant"))
+
+    def group(self, tenant_ids: Sequence[str]) -> Group:
+        """Return a handle for several tenants."""
+        return Group(self, [require_id(tenant_id, "tenant") for tenant_id in tenant_ids])
 
     def writer(self, tenant_ids: Sequence[str]) -> MongoEffectStore:
-        """Return what stores these tenants' calls. Raises InvalidInputError for an invalid id. No I/O.
+        """Return the effects of these tenants. For a single tenant, it builds nothing new."""
+        return self.tenant(tenant_ids[0]).effects if len(tenant_ids) == 1 else self.group(tenant_ids).effects
 
-        Unlike `tenant` and `group`, it loads no feature's store, which a process that only sends tasks does not need.
-        """
-        valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
-        return self._writer(*valid) if len(valid) == 1 else self._new_writer(*valid)
 
-    def _new_writer(self, tenant_id: str, *others: str) -> MongoEffectStore:
-        return MongoEffectStore(self.database, tenant_id, self._limits, self._clock, self._entropy, others)
+class Tenant(Handle):
+    """A handle for one tenant. Its parts never read or change another tenant's data."""
 
-    def tenant(self, tenant_id: str) -> TenantStore:
-        """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
-        return self._handle(require_id(tenant_id, "tenant"))
+    def __init__(self, store: Store, tenant_id: str) -> None:
+        super().__init__(store.database)
+        self.store = store
+        self.tenant_id = tenant_id
+        self.tenant_ids: Sequence[str] = [tenant_id]
+        self.transactions = store.transactions
+        self.effects = MongoEffectStore(store.database, tenant_id, store.limits, store.clock, store.entropy)
 
-    def _new_handle(self, tenant_id: str) -> TenantStore:
-        from outbox_core.boards.store.boards import MongoBoards, MongoCards
-        from outbox_core.engine.store.audit import MongoAuditLog
-        from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
-        from outbox_core.events.store.staged import MongoStagedEvents
-        from outbox_core.observers.store.consumers import MongoConsumers
-        from outbox_core.observers.store.stream import MongoLifecycleStream
-        from outbox_core.operations.erasing.store.mongo import MongoTenantData
-        from outbox_core.operations.events.store.erasing import MongoEventData
-        from outbox_core.operations.tasks.store.moving import MongoTenantTasks
-        from outbox_core.store import TenantStore
-        from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
-        from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+    def pauses(self) -> frozenset[Scope]:
+        """Read the active pauses that apply to the tenant's work. May raise TransientError."""
+        return self.store.pauses.of_tenant(self.tenant_id)
 
-        database = self.database
-        return TenantStore(
-            tenant_id=tenant_id,
-            log=MongoEventLog(database, tenant_id),
-            staged=MongoStagedEvents(database, [tenant_id], self._entropy),
-            progress=MongoDrainProgress(database, tenant_id),
-            effects=MongoAdministeredEffects(
-                database, tenant_id, self._limits, self._clock, self._entropy, self.parameters
-            ),
-            subscriptions=MongoSubscriptions(database, tenant_id, self._history, self.pauses),
-            boards=MongoBoards(database, tenant_id),
-            cards=MongoCards(database, tenant_id),
-            stream=MongoLifecycleStream(database, tenant_id),
-            consumers=MongoConsumers(database, tenant_id, self._limits, self._clock, self._entropy, self.transactions),
-            audit=MongoAuditLog(database, tenant_id),
-            event_data=MongoEventData(database, tenant_id),
-            task_data=MongoTenantTasks(database, tenant_id),
-            tenant_data=MongoTenantData(database, tenant_id),
-            transactions=self.transactions,
-        )
 
-    def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
-        """Return a handle for several tenants. Raises InvalidInputError for an invalid id. No I/O."""
-        from outbox_core.subscriptions.store.group import MongoGroup
+Stores: TypeAlias = "Callable[[str], Tenant]"
+"""Returns a tenant's handle. A run calls it only if it needs a transaction."""
 
-        valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
-        return MongoGroup(self.database, valid, self._limits, self._clock, self._entropy, self.pauses)
 
-    @cached_property
-    def _history(self) -> SubscriptionHistory:
-        from outbox_core.subscriptions.store.subscriptions import SubscriptionHistory
+class Group(Handle):
+    """A handle for the named tenants only, so that their work shares commands."""
 
-        return SubscriptionHistory(self.database, self._clock)
+    def __init__(self, store: Store, tenant_ids: Sequence[str]) -> None:
+        super().__init__(store.database)
+        self.store = store
+        self.tenant_ids = tenant_ids
+        first, *others = tenant_ids
+        self.effects = MongoEffectStore(store.database, first, store.limits, store.clock, store.entropy, others)
 
-    @cached_property
-    def search(self) -> MongoSearch:
-        """Lookups across tenants."""
-        from outbox_core.operations.tasks.store.search import MongoSearch
-
-        return MongoSearch(self.database, self.parameters)
-
-    @cached_property
-    def events(self) -> MongoEventSearch:
-        """Reads of the events of all tenants, and of their work."""
-        from outbox_core.operations.events.store.search import MongoEventSearch
-
-        return MongoEventSearch(self.database)
-
-    @cached_property
-    def results(self) -> MongoResults:
-        """The storage of the result backend."""
-        from outbox_core.tasks.store.results import MongoResults
-
-        return MongoResults(self.database)
-
-    @cached_property
-    def unreached(self) -> MongoUnreached:
-        """The tasks that canvases will call later, and their revocations."""
-        from outbox_core.tasks.store.unreached import MongoUnreached
-
-        return MongoUnreached(self.database)
-
-    @cached_property
-    def output(self) -> MongoOutput:
-        """The output of all tenants' tasks."""
-        from outbox_core.tasks.output.store.pages import MongoOutput
-
-        return MongoOutput(self.database)
-
-    @cached_property
-    def output_flusher(self) -> Flusher:
-        """Stores the output that this process writes."""
-        return Flusher(self.output)
-
-    @cached_property
-    def output_poller(self) -> OutputPoller:
-        """Reads the output that this process waits for."""
-        return OutputPoller(self.output)
-
-    @cached_property
-    def event_feed(self) -> MongoEventFeed:
-        """The reads of the processes that follow events."""
-        from outbox_core.events.store.feed import MongoEventFeed
-
-        return MongoEventFeed(self.database)
-
-    @cached_property
-    def workflows(self) -> MongoWorkflows:
-        """Reads of related tasks and chords."""
-        from outbox_core.operations.tasks.store.workflows import MongoWorkflows
-
-        return MongoWorkflows(self.database)
-
-    @cached_property
-    def schedules(self) -> MongoSchedules:
-        """The cron schedules of all tenants."""
-        from outbox_core.events.store.schedules import MongoSchedules
-
-        return MongoSchedules(self.database)
-
-    @cached_property
-    def task_schedules(self) -> MongoTaskSchedules:
-        """The schedules of tasks, of all tenants."""
-        from outbox_core.tasks.periodic.store import MongoTaskSchedules
-
-        return MongoTaskSchedules(self.database)
-
-    @cached_property
-    def declarations(self) -> MongoDeclarations:
-        """The subscriptions that tasks declare for all tenants."""
-        from outbox_core.subscriptions.store.declarations import MongoDeclarations
-
-        return MongoDeclarations(self.database)
-
-    @cached_property
-    def maintenance(self) -> MongoMaintenance:
-        """Operations that span tenants."""
-        from outbox_core.engine.store.maintenance import MongoMaintenance
-
-        return MongoMaintenance(self.database, self._limits)
-
-    @cached_property
-    def limit_admin(self) -> MongoLimitAdmin:
-        """The reads and writes of the operators of limits."""
-        from outbox_core.operations.limits.store.changes import MongoLimitAdmin
-
-        return MongoLimitAdmin(self.database)
-
-    @cached_property
-    def limited_calls(self) -> MongoLimitedCalls:
-        """The calls that wait for limits, as operators see them."""
-        from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
-
-        return MongoLimitedCalls(self.database)
-
-    @cached_property
-    def future_times(self) -> MongoFutureTimes:
-        """The times that were stored before the server's clock went back."""
-        from outbox_core.operations.health.store.future_times import MongoFutureTimes
-
-        return MongoFutureTimes(self.database)
-
-    @cached_property
-    def write_probe(self) -> MongoWriteProbe:
-        """Tells operators whether the database takes writes."""
-        from outbox_core.operations.health.store.write_probe import MongoWriteProbe
-
-        return MongoWriteProbe(self.database, self._limits, self._clock)
-
-    @cached_property
-    def metrics(self) -> MongoMetricsStore:
-        """Deployment-wide metrics."""
-        from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
-
-        return MongoMetricsStore(self.database)
-
-    @cached_property
-    def pauses(self) -> MongoPauses:
-        """The pauses of all tenants."""
-        from outbox_core.events.store.pauses import MongoPauses
-
-        return MongoPauses(self.database, self._limits, self._clock, self._entropy, self.transactions)
-
-    @cached_property
-    def all_tenants(self) -> MongoSubscriptions:
-        """The subscriptions under the tenant ALL_TENANTS. Change the declared ones only through `declarations`."""
-        from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
-
-        return MongoSubscriptions(self.database, ALL_TENANTS, self._history, self.pauses)
+    def pauses(self) -> Mapping[str, frozenset[Scope]]:
+        """Read each tenant's active pauses, with one command. May raise TransientError."""
+        return self.store.pauses.by_tenant(self.tenant_ids)
 
 
 @cache
 def import_all_parts() -> None:
-    """Import every module of the MongoDB store.
+    """Import the schema, and every module in or named `store` that uses MongoDB. A worker calls this when it starts.
 
     A later import could be interrupted by a time limit, or load the code of a newer release. Forked processes inherit
-    the cache, so they do not list the folder again.
+    the cache, so they do not list the folders again.
     """
-    for package in map(import_module, (__package__, "outbox_core.engine.mongo")):
-        for module in walk_packages(package.__path__, f"{package.__name__}."):
-            import_module(module.name)
-
-
-def _free_locks() -> None:
-    """Replace the locks that `cached_property` has in Python 3.11, because a thread of the parent may have held one."""
-    for member in vars(MongoStore).values():
-        if isinstance(member, cached_property) and hasattr(member, "lock"):
-            member.lock = threading.RLock()
+    root = Path(__file__).parents[2]
+    for path in sorted(root.rglob("*.py")):
+        names = path.relative_to(root).with_suffix("").parts
+        if {"store", "mongo", "schema"} & set(names) and not {"local", "postgres", "sql", "cli", "worker"} & set(names):
+            import_module(".".join((root.name, *names)).removesuffix(".__init__"))
 
 
 # A child that is forked while another thread imports a part would wait for that thread for ever.
-os.register_at_fork(before=import_all_parts, after_in_child=_free_locks)
-
-
-def driver_database(store: MongoStore) -> Database[dict[str, Any]]:
-    """Return the driver's database, for the commands that administer or check MongoDB itself."""
-    if not isinstance(store, MongoStore):
-        raise InvariantError(f"{type(store).__name__} has no MongoDB database")
-    return store.database
+os.register_at_fork(before=import_all_parts)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.common.system import Clock
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.following.follower import Follower
     from outbox_core.events.following.unrelayed import WaitingRows
 
@@ -37,7 +37,7 @@ class EventFollowers:
 
     def __init__(
         self,
-        store: Callable[[], MongoStore],
+        store: Callable[[], Store],
         clock: Clock,
         waiting: Sequence[WaitingRows] = (),
         *,

@@ -14,13 +14,15 @@ from typing import TYPE_CHECKING
 
 from outbox_core.events.following.store import LogCounter
 from outbox_core.events.model import Event, Horizon, Undecodable
+from outbox_core.events.store.feed import MongoEventFeed
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.system import Clock
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.following.follower import Follower
     from outbox_core.events.following.store import SizedEntry
 
@@ -127,7 +129,7 @@ class Audience:
 class Reader:
     """A process's positions in the logs. Not thread-safe. Any call may raise TransientError, and can be repeated."""
 
-    def __init__(self, store: Callable[[], MongoStore], clock: Clock) -> None:
+    def __init__(self, store: Callable[[], Store], clock: Clock) -> None:
         self._store = store
         self._clock = clock
         self._positions: dict[str, _Position] = {}
@@ -140,7 +142,7 @@ class Reader:
         if audience.includes(tenant_id):
             return
         self._forget([one for one in self._positions if not audience.includes(one)])
-        counters = self._store().event_feed.counters(None if tenant_id is None else [tenant_id])
+        counters = self._store().part(MongoEventFeed).counters(None if tenant_id is None else [tenant_id])
         self._begin({one: counter for one, counter in counters.items() if not audience.includes(one)})
 
     def _begin(self, counters: Mapping[str, LogCounter]) -> None:
@@ -152,7 +154,7 @@ class Reader:
             for tenant_id, counter in counters.items()
             if counter.numbered_at and now - counter.numbered_at < LONGEST_WRITE
         }
-        horizons = store.event_feed.horizons(recent)
+        horizons = store.part(MongoEventFeed).horizons(recent)
         self._forget(counters)
         for tenant_id, counter in counters.items():
             position = _Position(counter, latest=now, seq=counter.last_seq)
@@ -184,16 +186,16 @@ class Reader:
         now = store.maintenance.estimated_now()
         compare_interval_s = max(_WIDE_INTERVAL_S, len(self._positions) / _COMPARED_TENANTS_PER_S)
         if began - self._compared_at >= compare_interval_s:
-            counters = store.event_feed.counters(audience.tenant_ids)
+            counters = store.part(MongoEventFeed).counters(audience.tenant_ids)
             self._note_missing(audience, self._positions.keys() - counters.keys())
             self._compared_at = self._widened_at = began
         elif began - self._widened_at >= _WIDE_INTERVAL_S:
             since = now - timedelta(seconds=began - self._widened_at) - _WIDE_OVERLAP
-            counters = store.event_feed.counters(audience.tenant_ids, since)
+            counters = store.part(MongoEventFeed).counters(audience.tenant_ids, since)
             self._widened_at = began
         else:
             since = now - timedelta(seconds=began - self._polled_at) - _OVERLAP
-            counters = store.event_feed.counters(audience.tenant_ids, since)
+            counters = store.part(MongoEventFeed).counters(audience.tenant_ids, since)
         for tenant_id, counter in counters.items():
             position = self._positions.setdefault(tenant_id, _Position(_UNUSED, latest=now))
             if counter.last_seq < max(position.seq, position.earlier.highest):
@@ -224,7 +226,7 @@ class Reader:
         return not all(position.is_waiting for position in self._unread.values())
 
     def _read_page(self, audience: Audience, page: Mapping[str, range]) -> None:
-        for tenant_id, entries in self._store().event_feed.entries(page, audience.types).items():
+        for tenant_id, entries in self._store().part(MongoEventFeed).entries(page, audience.types).items():
             position = self._positions[tenant_id]
             if entries and _is_replaced(position, entries[0]):
                 self._begin_again(audience, tenant_id, position.counter)
@@ -249,17 +251,17 @@ class Reader:
         if now < wait.check_at:
             return
         tenant = self._store().tenant(tenant_id)
-        cursor = tenant.progress.look()
+        cursor = tenant.part(MongoDrainProgress).look()
         if cursor is not None and cursor.floor >= missing:
             position.seq = min(cursor.floor, position.counter.last_seq)
             audience.note_gap(tenant_id, "events were pruned before they were read")
         elif now >= wait.expires_at:
-            later = tenant.log.read_after(position.seq, 1, bare=True)
+            later = tenant.part(MongoEventLog).read_after(position.seq, 1, bare=True)
             position.seq = min(wait.upto, later[0].seq - 1) if later else wait.upto
             audience.note_gap(tenant_id, f"event number {missing} was never stored")
         else:
             wait.check_at = now + STALL_S
-            if tenant.log.read_after(max(missing, position.earlier.highest), 1, bare=True):
+            if tenant.part(MongoEventLog).read_after(max(missing, position.earlier.highest), 1, bare=True):
                 audience.note_gap(tenant_id, f"events wait behind number {missing}, which has not been committed")
 
 

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from pymongo.collection import Collection as MongoCollection
-    from pymongo.database import Database
+
+    from outbox_core.engine.store.store import Store
 
 _BATCH = 10_000
 _TENANTS_PER_COMMAND = 200
@@ -39,8 +40,8 @@ class MongoEventFeed:
     An `EventFeed` on MongoDB. It also works before the schema is applied, as an application may start first.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
         self._events = self._database["board_events"]
         # A majority read would show an allocation late while replication lags, and can step back after an election.
         self._counters = self._database["event_sequences"].with_options(read_concern=LOCAL)

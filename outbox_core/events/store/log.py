@@ -39,9 +39,9 @@ if TYPE_CHECKING:
 
     from bson.raw_bson import RawBSONDocument
     from pymongo.collection import Collection
-    from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import Mark, Poison
     from outbox_core.events.store.model import EventRange
 
@@ -69,11 +69,11 @@ class MongoEventLog:
     The EventLog in event_sequences and board_events.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._tenant = tenant_id
-        self._database = database
-        self._sequences = database["event_sequences"]
-        self._events = database["board_events"]
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._database = tenant.database
+        self._sequences = tenant.database["event_sequences"]
+        self._events = tenant.database["board_events"]
         self.has_staged = False
 
     def allocate(self, count: int, *, direct: bool = False) -> Allocation:
@@ -327,10 +327,10 @@ class MongoDrainProgress:
     The DrainProgress in trigger_cursors and drain_journal.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._tenant = tenant_id
-        self._cursors = database["trigger_cursors"]
-        self._journal = database["drain_journal"]
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._cursors = tenant.database["trigger_cursors"]
+        self._journal = tenant.database["drain_journal"]
 
     def look(self) -> Cursor | None:
         """Return the majority-committed cursor, or None. Creates nothing."""

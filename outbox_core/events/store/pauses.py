@@ -36,21 +36,17 @@ from outbox_core.engine.pauses.store.pauses_mongo import ACTIVE, MongoPauseReads
 from outbox_core.engine.store.audit import audited, write_audit
 from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import InvariantError, SubscriptionNotFoundError
-from outbox_core.observers.store.codec import CURSORS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from pymongo.client_session import ClientSession
-    from pymongo.database import Database
 
-    from outbox_core.common.limits import Limits
-    from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.mongo.inserts import Rejection
-    from outbox_core.engine.mongo.transactions import MongoTransactions
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.subscriptions import Subscription
 
 _T = TypeVar("_T")
@@ -75,20 +71,13 @@ class MongoPauses(MongoPauseReads):
     retries.
     """
 
-    def __init__(
-        self,
-        database: Database[dict[str, Any]],
-        limits: Limits,
-        clock: Clock,
-        entropy: Entropy,
-        transactions: MongoTransactions,
-    ) -> None:
-        super().__init__(database)
+    def __init__(self, store: Store) -> None:
+        super().__init__(store.database)
         self._subscriptions = self._database[_SUBSCRIPTIONS]
-        self._limits = limits
-        self._clock = clock
-        self._entropy = entropy
-        self._transactions = transactions
+        self._limits = store.limits
+        self._clock = store.clock
+        self._entropy = store.entropy
+        self._transactions = store.transactions
 
     def pause(self, scope: Scope, request: OperatorRequest, duration: timedelta | None = None) -> bool:
         """Pause the scope, or return False if it is paused and neither pause has a duration. Audited.
@@ -134,11 +123,6 @@ class MongoPauses(MongoPauseReads):
                 write_resumption(transaction, scope, request, active["now"])
 
         return self._changed(write)
-
-    def _paused_consumers(self) -> Sequence[Mapping[str, Any]]:
-        paused = {"paused_at": {"$type": "date"}, "retired_at": None}
-        wanted = {"tenant_id": 1, "consumer_id": 1, "paused_at": 1}
-        return list(self._database[CURSORS].find(paused, wanted, hint="paused").batch_size(_BATCH))
 
     def complete(self) -> int:
         """Add missing marks to paused subscriptions. Return how many pauses lacked any.

@@ -14,7 +14,7 @@ from outbox_core.errors import InvalidInputError
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from pymongo.database import Database
+    from outbox_core.engine.store.store import Store
 
 
 class MongoSchedules:
@@ -23,8 +23,8 @@ class MongoSchedules:
     The ScheduleStore in MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._schedules = database.get_collection("schedules", codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._schedules = store.database.get_collection("schedules", codec_options=TOLERANT)
 
     def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
         """Return a tenant's schedules by id, or only the named one."""

@@ -32,11 +32,9 @@ from outbox_core.events.store.model import Allocation, StagedEvent, Stop
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from pymongo.database import Database
-
-    from outbox_core.common.system import Entropy
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.store.store import Group, Tenant
     from outbox_core.events.model import Event
 
 _SNAPSHOT = ReadConcern("snapshot")
@@ -54,13 +52,13 @@ class MongoStagedEvents:
     A `StagedEventStore` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_ids: Sequence[str], entropy: Entropy) -> None:
-        self._tenant_ids = tenant_ids
-        self._tenants = {"$in": list(tenant_ids)}
-        self._entropy = entropy
-        self._effects = database.get_collection(EFFECTS, codec_options=TOLERANT)
-        self._sequences = database["event_sequences"]
-        self._events = database["board_events"]
+    def __init__(self, handle: Tenant | Group) -> None:
+        self._tenant_ids = handle.tenant_ids
+        self._tenants = {"$in": list(handle.tenant_ids)}
+        self._entropy = handle.store.entropy
+        self._effects = handle.database.get_collection(EFFECTS, codec_options=TOLERANT)
+        self._sequences = handle.database["event_sequences"]
+        self._events = handle.database["board_events"]
 
     def add(self, calls: Sequence[NewTask], transaction: Transaction | None = None) -> None:
         """Insert the calls that hold the first tenant's events, after all that have committed. Safe to repeat.

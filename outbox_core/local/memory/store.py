@@ -12,7 +12,7 @@ from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.mongo.indexes import LIVE_STATES
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.store.store import MongoStore
+from outbox_core.engine.store.store import Store
 from outbox_core.engine.store.transitions_codec import MALFORMED
 from outbox_core.local.memory.database import Index, MemoryDatabase
 from outbox_core.local.memory.driver import Client, Database
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.local.memory.clock import MemoryClock
 
 
-class MemoryStore(MongoStore):
+class MemoryStore(Store):
     """The Store within one process. Its schema is applied already.
 
     Args:

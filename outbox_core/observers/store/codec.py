@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 SEQUENCES = "lifecycle_sequences"
 OUTBOX = "lifecycle_outbox"
-CURSORS = "lifecycle_consumer_cursors"
 LETTERS = "lifecycle_dead_letters"
 
 INVALID_CURSOR = -1

@@ -19,7 +19,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.transactions import session_of, transacted
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
-from outbox_core.engine.pauses.store.pauses_codec import PAUSES
+from outbox_core.engine.pauses.store.pauses_codec import CURSORS, PAUSES
 from outbox_core.engine.store.audit import audited, fresh_key, write_audit
 from outbox_core.engine.store.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.engine.store.joins import aggregate_given
@@ -27,7 +27,7 @@ from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import InvariantError
 from outbox_core.events.store.pauses import write_pause, write_resumption
 from outbox_core.observers.consumers import ConsumerSnapshot, LetterState, own_names
-from outbox_core.observers.store.codec import CURSORS, LETTERS, OUTBOX, SEQUENCES
+from outbox_core.observers.store.codec import LETTERS, OUTBOX, SEQUENCES
 from outbox_core.observers.store.documents import POLLABLE, decode_consumer, lease_expired, written_at
 from outbox_core.observers.store.stream import head_of, read_head
 from outbox_core.observers.store.updates import DUE_NOW, OPEN_STATES, setting
@@ -39,12 +39,10 @@ if TYPE_CHECKING:
     from pymongo.collection import Collection
     from pymongo.database import Database
 
-    from outbox_core.common.limits import Limits
-    from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.dead_letters import DeadFilter, LetterGroup, LetterPosition
     from outbox_core.engine.model.operator_request import OperatorRequest
-    from outbox_core.engine.mongo.transactions import MongoTransactions
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.observers.consumers import Consumer
     from outbox_core.observers.store.updates import Filter, Pipeline
 
@@ -70,23 +68,15 @@ class ConsumerAudit:
 class ConsumerCommands:
     """Reads and writes. An update that returns a time returns the server's, or None if nothing matched."""
 
-    def __init__(
-        self,
-        database: Database[dict[str, Any]],
-        tenant_id: str,
-        limits: Limits,
-        clock: Clock,
-        entropy: Entropy,
-        transactions: MongoTransactions,
-    ) -> None:
-        self._tenant_id = tenant_id
-        self._limits = limits
-        self._database = database
-        self._clock = clock
-        self._entropy = entropy
-        self._transactions = transactions
-        self._cursors = database[CURSORS]
-        self._letters = database[LETTERS]
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant_id = tenant.tenant_id
+        self._limits = tenant.store.limits
+        self._database = tenant.database
+        self._clock = tenant.store.clock
+        self._entropy = tenant.store.entropy
+        self._transactions = tenant.store.transactions
+        self._cursors = tenant.database[CURSORS]
+        self._letters = tenant.database[LETTERS]
 
     def _transact(self, write: Callable[[Transaction], _T]) -> _T:
         return transacted(self._transactions, self._clock, self._entropy, self._limits, write)

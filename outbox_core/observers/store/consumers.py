@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id, join_key, require_id
+from outbox_core.engine.model.operator_request import MAX_WHY_CHARS
 from outbox_core.engine.mongo.decoding import why_invalid
 from outbox_core.engine.mongo.documents import decode, readable
 from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED
@@ -15,7 +16,7 @@ from outbox_core.errors import ContentionError, DefinitiveError, InvariantError,
 from outbox_core.observers import states
 from outbox_core.observers.consumers import Lease, LetterState, lag, require_active, require_registered, resume_after
 from outbox_core.observers.events import LifecycleEvent
-from outbox_core.observers.states import MAX_FAILURE_CLASS_CHARS, MAX_WHY_CHARS
+from outbox_core.observers.states import MAX_FAILURE_CLASS_CHARS
 from outbox_core.observers.store.codec import damaged_letter, event_document, letter_detail, letter_of
 from outbox_core.observers.store.commands import ConsumerAudit, ConsumerCommands
 from outbox_core.observers.store.updates import (

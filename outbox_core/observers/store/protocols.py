@@ -5,19 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from outbox_core.observers.events import superseded
-
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.boards.model import Card
-    from outbox_core.boards.store.boards import MongoCards
     from outbox_core.common.transactions import OwnTransactions, Transaction
     from outbox_core.engine.model.dead_letters import DeadFilter, LetterGroup, LetterPosition
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.observers.consumers import Consumer, ConsumerSnapshot, DeliveryLetter, Lease, LetterState, Start
-    from outbox_core.observers.events import LifecycleChange, LifecycleEvent, StreamEntry
+    from outbox_core.observers.events import LifecycleEvent, StreamEntry
 
 
 class Entities(Protocol):
@@ -33,29 +31,6 @@ class Entities(Protocol):
         """Yield the records that are not deleted, in id order. Rows of a table have only their tenant and id."""
 
 
-@dataclass(frozen=True, slots=True)
-class CardEntities:
-    """Implements `Entities` for cards."""
-
-    cards: MongoCards
-
-    def superseded(self, events: Sequence[LifecycleEvent], transaction: Transaction | None = None) -> set[int]:
-        """Return the sequence numbers of the deletions that are no longer in effect."""
-        deletions = self.cards.deletions({event.task_id for event in events}, transaction)
-        return {event.sequence for event in events if superseded(event, deletions.get(event.task_id))}
-
-    def is_live(self, entity_id: str) -> bool:
-        """Return whether a card exists and is not deleted."""
-        return entity_id in self.cards.standing({entity_id})
-
-    def live(self) -> Iterator[Card]:
-        """Yield the cards that are not deleted, in id order."""
-        after = ""
-        while page := self.cards.live(after=after):
-            yield from page
-            after = page[-1].card_id
-
-
 class LifecycleStore(Protocol):
     """One tenant's handle. It never reads or changes another tenant's data."""
 
@@ -69,6 +44,17 @@ class LifecycleStore(Protocol):
     def entities(self) -> Entities: ...  # noqa: D102
     @property
     def transactions(self) -> OwnTransactions: ...  # noqa: D102
+
+
+class MongoLifecycle(NamedTuple):
+    """Implements `LifecycleStore` in MongoDB, where the `tenant` also has effects and events."""
+
+    tenant: Tenant
+    tenant_id: str
+    stream: StreamReader
+    consumers: ConsumerStore
+    entities: Entities
+    transactions: OwnTransactions
 
 
 class LifecycleDatabase(Protocol):
@@ -114,7 +100,7 @@ class StreamPage:
 
 
 class StreamReader(Protocol):
-    """The part of `LifecycleStream` that consumers use."""
+    """A tenant's lifecycle events, in commit order. Every call may raise TransientError."""
 
     def head(self) -> int:
         """Return the last majority-committed sequence number, or 0."""
@@ -132,21 +118,6 @@ class StreamReader(Protocol):
         """Delete events in order, up to sequence number `up_to`, and return the count.
 
         Stops after `limit` events, or at the first that is younger than `older_than` by server time.
-        """
-
-
-class LifecycleStream(StreamReader, Protocol):
-    """One consistency boundary: lifecycle_sequences and lifecycle_outbox. Every call may raise TransientError.
-
-    An abort rolls back the counter, so sequence numbers follow commit order without gaps. A missing one has therefore
-    been pruned (L04, L12).
-    """
-
-    def append(self, change: LifecycleChange, transaction: Transaction) -> LifecycleEvent:
-        """Store the change in the transaction, with the next sequence number and the server time.
-
-        Raises InvalidInputError for an unknown type (L19) and EventConflictError if the event id exists. Appends are
-        serialized: the later of two concurrent transactions gets ContentionError.
         """
 
 
@@ -322,7 +293,7 @@ def letter_key(consumer_id: str, event_id: str) -> str:
 
 
 class LifecycleMaintenance(Protocol):
-    """The part of `Maintenance` that every database provides."""
+    """The operations that span tenants. Every call may raise TransientError. Pages are in ascending order."""
 
     def now(self) -> datetime:
         """Return the server time, used only to detect clock skew."""
@@ -358,13 +329,3 @@ class LifecycleMaintenance(Protocol):
 
     def prune_audit(self, tenant_id: str, older_than: timedelta, limit: int) -> int:
         """Delete up to `limit` of a tenant's old audit records, oldest first, and return how many."""
-
-    def ensure_schema(self, *, needed_only: bool = False) -> Sequence[str]:
-        """Bring collections, validators and indexes up to date; return the names of the steps applied now.
-
-        With `needed_only`, steps that workers can run without may stay pending. Idempotent. Raises ConfigurationError
-        if the server is too old or is not a replica set.
-        """
-
-    def pending_schema(self) -> Sequence[str]:
-        """Return the names of the steps that are not applied yet."""

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
-    from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Tenant
 
 _IN_ORDER = [("tenant_id", 1), ("sequence", 1)]
 _BY_SEQUENCE = ("tenant_id", "sequence")
@@ -42,16 +42,24 @@ class StreamCounterDocument(StoredDocument):
 
 
 class MongoLifecycleStream:
-    """Implements `LifecycleStream`."""
+    """Implements `StreamReader` on lifecycle_sequences and lifecycle_outbox, which are one consistency boundary.
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._tenant = tenant_id
-        self._client = database.client
-        self._sequences = database[SEQUENCES]
-        self._outbox = database[OUTBOX]
+    An abort rolls back the counter, so sequence numbers follow commit order without gaps. A missing one has therefore
+    been pruned (L04, L12). Every call may raise TransientError.
+    """
+
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._client = tenant.database.client
+        self._sequences = tenant.database[SEQUENCES]
+        self._outbox = tenant.database[OUTBOX]
 
     def append(self, change: LifecycleChange, transaction: Transaction) -> LifecycleEvent:
-        """The counter is incremented inside the transaction, so an abort leaves no gap."""
+        """Store the change in the transaction, with the next sequence number and the server time.
+
+        Raises InvalidInputError for an unknown type (L19) and EventConflictError if the event id exists. Appends are
+        serialized: the later of two concurrent transactions gets ContentionError.
+        """
         event_type(change.event_type)
         session = session_of(transaction)
         counter = self._next(transaction.database[SEQUENCES], session)

@@ -7,6 +7,7 @@ from collections import Counter
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.ids import DEAD_EVENT as DEAD_EVENT_PART
 from outbox_core.common.ids import TASKS, join_key, split_key
 from outbox_core.common.scanning import note_scanned
@@ -16,6 +17,7 @@ from outbox_core.engine.model.repeats import RECEIPTS_OF, LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import Event, Undecodable
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import Cursor
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.audit.checks import EffectAuditor, LogAuditor, LogRange
@@ -23,14 +25,16 @@ from outbox_core.operations.audit.receipts import lost_receipts
 from outbox_core.operations.audit.report import MAX_FINDINGS, AuditReport, Fault, Finding, Repair
 from outbox_core.operations.replay import with_retries
 from outbox_core.subscriptions.backfill import restored_trace
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.tasks.store.effects.model import CreatedEffect
 
     RepairCallback = Callable[[Sequence[Finding], datetime], Mapping[str, Repair]]
@@ -52,7 +56,7 @@ _BATCH_SIZE = 100
 
 
 def audit_tenant(
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     *,
     first_seq: int = 1,
@@ -75,7 +79,7 @@ def audit_tenant(
     if first_seq < 1 or (last_seq is not None and last_seq < first_seq):
         raise InvalidInputError(f"invalid sequence range {first_seq} to {last_seq}; use an ascending range from 1 up")
     # Everything at or below this cursor was durable before the cursor was read.
-    cursor = store.progress.look() or Cursor(seq=0, rev=0, now=store.log.head().now)
+    cursor = store.part(MongoDrainProgress).look() or Cursor(seq=0, rev=0, now=store.part(MongoEventLog).head().now)
     return _Audit(store, runtime, cursor, max(first_seq, cursor.floor + 1), last_seq, repair, tell).run()
 
 
@@ -84,7 +88,7 @@ class _Audit:
 
     def __init__(
         self,
-        store: TenantStore,
+        store: Tenant,
         runtime: Runtime,
         cursor: Cursor,
         first_seq: int,
@@ -141,7 +145,7 @@ class _Audit:
 
     def _check_counter(self) -> Iterator[Finding]:
         # Read the counter after the cursor, since it only grows.
-        head = self._store.log.head()
+        head = self._store.part(MongoEventLog).head()
         if head.last_seq < self._cursor.seq:
             yield Finding(
                 fault=Fault.COUNTER_BELOW_CURSOR,
@@ -153,12 +157,12 @@ class _Audit:
 
     def _page(self, after: int) -> LogRange:
         """Read the next page of the log with its journal entries."""
-        read = self._store.log.read_after(after, _PAGE, bare=True)
+        read = self._store.part(MongoEventLog).read_after(after, _PAGE, bare=True)
         entries = [entry for entry in read if entry.seq <= self._upto]
         last = entries[-1].seq if len(entries) == _PAGE else self._upto
         while True:
             # Include the preceding sequence number to get the first entry's predecessor.
-            journal = self._store.progress.journal(max(after - 1, 0), last, _MAX_ENTRIES)
+            journal = self._store.part(MongoDrainProgress).journal(max(after - 1, 0), last, _MAX_ENTRIES)
             if len(journal) < _MAX_ENTRIES or last == after + 1:
                 break
             last = after + (last - after) // 2
@@ -170,7 +174,7 @@ class _Audit:
         """Scan the tenant's effects for any whose event is not in the log."""
         after = ""
         seen = 0
-        while effects := self._store.effects.walk(after, _PAGE):
+        while effects := self._store.part(MongoAdministeredEffects).walk(after, _PAGE):
             tasks = filter(_is_task, effects)
             self._record([finding for task in tasks for finding in self._effect_auditor.check_task(task)])
             within = [effect for effect in effects if not _is_task(effect) and self._covers(effect.seq)]
@@ -187,7 +191,7 @@ class _Audit:
 
     def _without_event(self, effects: Sequence[CreatedEffect]) -> Iterator[Finding]:
         event_ids = {effect.effect_id: _event_of(effect) for effect in effects}
-        logged = self._store.log.find(set(event_ids.values())) if event_ids else {}
+        logged = self._store.part(MongoEventLog).find(set(event_ids.values())) if event_ids else {}
         for effect in effects:
             if event_ids[effect.effect_id] in logged or (effect.kind == DEAD_EVENT and self._is_unreadable(effect)):
                 continue
@@ -206,7 +210,7 @@ class _Audit:
         """Return whether a dead event's document exists at its sequence number but is undecodable."""
         if effect.seq is None:
             return False
-        found = self._store.log.read_after(effect.seq - 1, 1, bare=True)
+        found = self._store.part(MongoEventLog).read_after(effect.seq - 1, 1, bare=True)
         document_id = join_key(*split_key(effect.effect_id)[2:])
         return any(
             isinstance(entry, Undecodable) and (entry.seq, entry.document_id) == (effect.seq, document_id)
@@ -217,7 +221,7 @@ class _Audit:
         """Count findings, keep the first MAX_FINDINGS, and pass repairable ones to the repair callback."""
         # Pruning may have overtaken the audit. It deletes no effects, so it cannot explain a missing one.
         may_be_pruned = any(finding.fault is not Fault.ROW_MISSING for finding in findings)
-        cursor = self._store.progress.look() if may_be_pruned else None
+        cursor = self._store.part(MongoDrainProgress).look() if may_be_pruned else None
         if cursor is not None:
             findings = [
                 finding
@@ -245,7 +249,7 @@ def _event_of(effect: CreatedEffect) -> str:
 
 
 def repair_tenant(
-    store: TenantStore,
+    store: Tenant,
     runtime: Runtime,
     request: OperatorRequest,
     *,
@@ -269,7 +273,9 @@ def repair_tenant(
         for start in range(0, len(effects), _BATCH_SIZE):
             chunk = effects[start : start + _BATCH_SIZE]
             created = _restore(store, runtime, chunk, now, request)
-            existing = store.effects.rows([effect.effect_id for effect in chunk if effect.effect_id not in created])
+            existing = store.part(MongoAdministeredEffects).rows(
+                [effect.effect_id for effect in chunk if effect.effect_id not in created]
+            )
             results |= {effect.effect_id: _repair_result(effect.effect_id, created, existing) for effect in chunk}
             made_due |= any(effect.effect_id in created and effect.birth.target is State.PENDING for effect in chunk)
             if created:
@@ -282,14 +288,14 @@ def repair_tenant(
     return report
 
 
-def _plan(store: TenantStore, missing: Sequence[NewEffect]) -> tuple[list[NewEffect], dict[str, Repair]]:
+def _plan(store: Tenant, missing: Sequence[NewEffect]) -> tuple[list[NewEffect], dict[str, Repair]]:
     """Return the effects to recreate, and the reason for skipping each of the others."""
-    events = store.log.get({effect.event_id for effect in missing if effect.kind != DEAD_EVENT})
+    events = store.part(MongoEventLog).get({effect.event_id for effect in missing if effect.kind != DEAD_EVENT})
     readable = [event for event in events.values() if isinstance(event, Event)]
     attributes = [event.attributes for event in readable]
     cards = {item.subject for item in attributes if item.concerns_card and not item.tells_of_deletion}
-    live_cards = store.cards.standing(cards) if cards else frozenset()
-    subscriptions = store.subscriptions.get({effect.sub_id for effect in missing if effect.kind == LAUNCH})
+    live_cards = store.part(MongoCards).standing(cards) if cards else frozenset()
+    subscriptions = store.part(MongoSubscriptions).get({effect.sub_id for effect in missing if effect.kind == LAUNCH})
     receipts = lost_receipts(store, missing, readable)
     effects: list[NewEffect] = []
     results: dict[str, Repair] = {}
@@ -315,7 +321,7 @@ def _repair_result(effect_id: str, created: Container[str], existing: Container[
 
 
 def _rebuild(
-    store: TenantStore, effect: NewEffect, event: Event, subscription: Subscription | str | None, receipts_of: str
+    store: Tenant, effect: NewEffect, event: Event, subscription: Subscription | str | None, receipts_of: str
 ) -> NewEffect:
     trace = restored_trace(store, event, LaunchName(effect.sub_id, effect.repeat)) if effect.repeat else effect.trace
     if receipts_of:
@@ -337,13 +343,13 @@ def _rebuild(
 
 
 def _restore(
-    store: TenantStore, runtime: Runtime, effects: Sequence[NewEffect], now: datetime, request: OperatorRequest
+    store: Tenant, runtime: Runtime, effects: Sequence[NewEffect], now: datetime, request: OperatorRequest
 ) -> frozenset[str]:
     """Write effects and audit records in one transaction, retrying after a conflict or a lost response."""
 
     def restore() -> frozenset[str]:
         with store.transactions.begin() as transaction:
-            created = store.effects.restore(transaction, effects, now, request)
+            created = store.part(MongoAdministeredEffects).restore(transaction, effects, now, request)
             transaction.commit()
         return created
 

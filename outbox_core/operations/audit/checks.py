@@ -15,7 +15,9 @@ from outbox_core.engine.model.dead_letters import SETTLED_BY_OPERATORS
 from outbox_core.engine.model.effect import DEAD_EVENT, LAUNCH, MACHINE_REASONS, PROJECTION, NewEffect, key_of
 from outbox_core.engine.model.outcomes import bounded
 from outbox_core.engine.model.repeats import LaunchName
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.events.model import Event, Tombstone, Undecodable, missing_between
+from outbox_core.events.store.log import MongoDrainProgress
 from outbox_core.events.subscriptions import Subscription, name_of_set, receivers
 from outbox_core.operations.audit.report import UNPROVEN, Fault, Finding
 from outbox_core.subscriptions.matching import (
@@ -28,14 +30,16 @@ from outbox_core.subscriptions.matching import (
     SubscriptionIndex,
     effects_for_event,
 )
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import JournalEntry
-    from outbox_core.store import TenantStore
     from outbox_core.tasks.store.effects.model import CreatedEffect
 
 
@@ -84,7 +88,7 @@ class _BatchResult:
 class LogAuditor:
     """Checks log pages in order for one audit. `numbers` counts sequence numbers by outcome."""
 
-    def __init__(self, store: TenantStore, first_seq: int) -> None:
+    def __init__(self, store: Tenant, first_seq: int) -> None:
         self.numbers: Counter[str] = Counter()
         self._store = store
         self._first_seq = first_seq
@@ -146,7 +150,7 @@ class LogAuditor:
         begun = [entry for entry in overlapping if entry.first_seq >= page.first_seq]
         elsewhere = {entry.follows for entry in begun if entry.follows} - by_id.keys()
         if elsewhere:
-            by_id |= self._store.progress.entries(elsewhere)
+            by_id |= self._store.part(MongoDrainProgress).entries(elsewhere)
         for entry in begun:
             previous = by_id.get(entry.follows)
             if not _is_chained(entry, previous) and not _is_break_accepted(entry, previous, valid):
@@ -212,7 +216,7 @@ class LogAuditor:
 
     def _read_bot(self, sub_id: str) -> str:
         """A removed subscription has no bot, so its id stands in."""
-        subscription = self._store.subscriptions.get([sub_id]).get(sub_id)
+        subscription = self._store.part(MongoSubscriptions).get([sub_id]).get(sub_id)
         return subscription.bot_id if isinstance(subscription, Subscription) else sub_id
 
     def _batch_result(self, entry: LogEntry, journaled: JournalEntry, reason: str) -> _BatchResult:  # noqa: PLR0911 - one return per case
@@ -278,7 +282,7 @@ class LogAuditor:
     def _index_of(self, name: str) -> SubscriptionIndex | None:
         """Return the index of a stored subscription set, or None if the set is incomplete or altered."""
         if name not in self._indexes:
-            subscriptions = self._store.subscriptions.remembered(name)
+            subscriptions = self._store.part(MongoSubscriptions).remembered(name)
             intact = subscriptions is not None and name_of_set(subscriptions) == name
             if len(self._indexes) >= _CACHED_INDEXES:
                 self._indexes.popitem(last=False)
@@ -366,7 +370,7 @@ def _covering(entries: Sequence[LogEntry], overlapping: Sequence[JournalEntry]) 
 class EffectAuditor:
     """Checks effects for one audit. `counts` holds the number of effects that passed, by reason."""
 
-    def __init__(self, store: TenantStore, floor: int) -> None:
+    def __init__(self, store: Tenant, floor: int) -> None:
         self._pruned = range(1, floor + 1)  # An effect can outlast its event, whose id may then be reused.
         self.counts: Counter[str] = Counter()
         self._store = store
@@ -403,7 +407,7 @@ class EffectAuditor:
         ]
         if not events and not dead:
             return
-        by_id = {stored.effect_id: stored for stored in self._store.effects.made(events, dead)}
+        by_id = {stored.effect_id: stored for stored in self._store.part(MongoAdministeredEffects).made(events, dead)}
         absent: list[tuple[Expected, NewEffect, datetime | None]] = []
         for item in chunk:
             for effect_id, (effect, since) in item.effects.items():
@@ -440,7 +444,9 @@ class EffectAuditor:
             else:
                 recent.append((effect, earliest))
         effect_ids = [effect.effect_id for effect, _earliest in recent]
-        settled = self._store.audit.subjects(SETTLED_BY_OPERATORS, effect_ids) if effect_ids else frozenset()
+        settled = (
+            self._store.part(MongoAuditLog).subjects(SETTLED_BY_OPERATORS, effect_ids) if effect_ids else frozenset()
+        )
         for effect, earliest in recent:
             if effect.effect_id in settled:
                 self.counts["settled"] += 1
@@ -492,8 +498,8 @@ class EffectAuditor:
         if sub_id not in self._versions:
             if len(self._versions) >= _CACHED_SUBSCRIPTIONS:
                 self._versions.clear()
-            current = self._store.subscriptions.get([sub_id]).get(sub_id)
-            kept = self._store.subscriptions.versions(sub_id)
+            current = self._store.part(MongoSubscriptions).get([sub_id]).get(sub_id)
+            kept = self._store.part(MongoSubscriptions).versions(sub_id)
             self._versions[sub_id] = [*kept, *([current] if isinstance(current, Subscription) else [])]
         return self._versions[sub_id]
 

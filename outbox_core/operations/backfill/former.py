@@ -11,13 +11,13 @@ from outbox_core.subscriptions.past_matches import past_receivers
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import Event
     from outbox_core.events.store.model import Declaration
-    from outbox_core.store import TenantStore
 
 
 def count_by_former_subscriber(
-    store: TenantStore, declarations: Mapping[str, Declaration], sub_id: str, events: Sequence[Event]
+    store: Tenant, declarations: Mapping[str, Declaration], sub_id: str, events: Sequence[Event]
 ) -> Counter[str]:
     """Count the events, given in order, that each other task of the service has had and no longer subscribes to."""
     counts: Counter[str] = Counter()

@@ -12,24 +12,27 @@ from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.model.dead_letters import MAX_REPORTED_FAILURES
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import AccessDeniedError, OutboxError, TransientError
 from outbox_core.events.model import Event, Undecodable
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.operations.backfill.former import count_by_former_subscriber
 from outbox_core.operations.backfill.report import BackfillReport
 from outbox_core.operations.backfill.selecting import subscription_in
 from outbox_core.operations.events.store.model import EventFilter
+from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.replay import with_retries
 from outbox_core.subscriptions.backfill import EventGiver
+from outbox_core.subscriptions.store.declarations import MongoDeclarations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from outbox_core.engine.model.operator_request import OperatorRequest
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import Declaration, EventRange
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 AUDIT_BACKFILLED = "subscription:backfilled"
 
@@ -47,7 +50,7 @@ class Backfill:
 
     def __init__(
         self,
-        store: MongoStore,
+        store: Store,
         runtime: Runtime,
         sub_id: str,
         wanted: EventRange,
@@ -66,7 +69,7 @@ class Backfill:
 
     @cached_property
     def _declarations(self) -> Mapping[str, Declaration]:
-        return self._retried(self._store.declarations.all)
+        return self._retried(self._store.part(MongoDeclarations).all)
 
     def run_tenant(self, tenant_id: str) -> Iterator[BackfillReport]:
         """Backfill a tenant, and yield the report after each page. Damaged data ends only that tenant's part."""
@@ -87,14 +90,14 @@ class Backfill:
         except OutboxError as error:
             self._add_failures({tenant_id: str(error)})
 
-    def _pages(self, store: TenantStore) -> Iterator[Sequence[LogEntry]]:
+    def _pages(self, store: Tenant) -> Iterator[Sequence[LogEntry]]:
         after = self._retried(_floor, store)
-        last_seq = self._retried(store.log.head).last_seq
+        last_seq = self._retried(store.part(MongoEventLog).head).last_seq
         if last_seq - after > _PAGE:
             after, last_seq = self._retried(self._narrowed, store.tenant_id, after, last_seq)
         while after < last_seq:
             upto = min(after + _SCANNED, last_seq)
-            entries = self._retried(store.log.read_range, self._wanted, after, upto, _PAGE)
+            entries = self._retried(store.part(MongoEventLog).read_range, self._wanted, after, upto, _PAGE)
             yield entries
             reached = entries[-1].seq if len(entries) == _PAGE else upto
             note_scanned(reached - after, "events")
@@ -108,7 +111,7 @@ class Backfill:
         position = None
         with UnlessIndexIsPending():
             while True:
-                scanned = self._store.events.scan(terms, position, _SCANNED, _SCANNED)
+                scanned = self._store.part(MongoEventSearch).scan(terms, position, _SCANNED, _SCANNED)
                 seqs = [one.seq for one in scanned.matches]
                 lowest = min([lowest, *seqs])
                 highest = max([highest, *seqs])
@@ -120,7 +123,7 @@ class Backfill:
 
     def _give(
         self,
-        store: TenantStore,
+        store: Tenant,
         giver: EventGiver,
         entries: Sequence[LogEntry],
         declarations: Mapping[str, Declaration],
@@ -150,23 +153,25 @@ class Backfill:
         self._add_failures(launches.failures)
         self._add_failures({entry.document_id: entry.error for entry in entries if isinstance(entry, Undecodable)})
 
-    def _begin(self, store: TenantStore, request: OperatorRequest) -> None:
+    def _begin(self, store: Tenant, request: OperatorRequest) -> None:
         """Write the tenant's audit record before its first launch, so that a killed backfill has one too."""
-        store.log.mark_backfilled(self._sub_id, [])  # Fails now if the database user lacks this privilege.
+        store.part(MongoEventLog).mark_backfilled(
+            self._sub_id, []
+        )  # Fails now if the database user lacks this privilege.
         wanted = self._wanted
         detail = {"since": wanted.since.isoformat(), "until": wanted.until.isoformat(), "types": ",".join(wanted.types)}
         if self._again:
             detail["again"] = self._again.repeat
         with store.transactions.begin() as transaction:
-            store.audit.note(AUDIT_BACKFILLED, self._sub_id, request, transaction, **detail)
+            store.part(MongoAuditLog).note(AUDIT_BACKFILLED, self._sub_id, request, transaction, **detail)
             transaction.commit()
         self._audited_tenant = store.tenant_id
 
-    def _is_pruned(self, store: TenantStore) -> bool:
+    def _is_pruned(self, store: Tenant) -> bool:
         floor = _floor(store)
         if not floor:
             return False
-        oldest = store.log.read_after(floor, _PAGE, bare=True)
+        oldest = store.part(MongoEventLog).read_after(floor, _PAGE, bare=True)
         return not any(isinstance(entry, Event) and entry.recorded_at < self._wanted.since for entry in oldest)
 
     def _add_failures(self, failures: Mapping[str, str]) -> None:
@@ -177,6 +182,6 @@ class Backfill:
         return with_retries(self._runtime, partial(call, *args))
 
 
-def _floor(store: TenantStore) -> int:
-    cursor = store.progress.look()
+def _floor(store: Tenant) -> int:
+    cursor = store.part(MongoDrainProgress).look()
     return cursor.floor if cursor else 0

@@ -11,11 +11,12 @@ from outbox_core.common.times import as_time
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.store.model import EventRange
 from outbox_core.events.subscriptions import require_readable
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions, SharedSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.subscriptions import Subscription
 
 _MILLISECOND = timedelta(milliseconds=1)
@@ -40,9 +41,9 @@ def _types(given: object) -> tuple[str, ...]:
     return tuple(map(str, types))
 
 
-def subscription_in(store: MongoStore, tenant_id: str, sub_id: str) -> Subscription | None:
+def subscription_in(store: Store, tenant_id: str, sub_id: str) -> Subscription | None:
     """Return the subscription that applies to a tenant. Raises InvalidInputError if it is unreadable or a one-shot."""
-    found = store.tenant(tenant_id).subscriptions.get([sub_id]).get(sub_id)
+    found = store.tenant(tenant_id).part(MongoSubscriptions).get([sub_id]).get(sub_id)
     if found is None:
         return None
     subscription = require_readable(found, tenant_id, sub_id)
@@ -54,9 +55,9 @@ def subscription_in(store: MongoStore, tenant_id: str, sub_id: str) -> Subscript
     return subscription
 
 
-def require_subscription(store: MongoStore, sub_id: str, tenant_ids: Iterable[str], place: str) -> None:
+def require_subscription(store: Store, sub_id: str, tenant_ids: Iterable[str], place: str) -> None:
     """Raise unless the subscription is for all tenants or one of these has it, and it can be backfilled."""
-    of_all = {one.sub_id: one for one in store.all_tenants.all()}
+    of_all = {one.sub_id: one for one in store.part(SharedSubscriptions).all()}
     exists = sub_id in of_all
     is_enabled = exists and of_all[sub_id].enabled
     for tenant_id in tenant_ids:

@@ -13,6 +13,7 @@ from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.results import ordinary_ids
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources
+from outbox_core.operations.events.store.search import MongoEventSearch
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.dead_letters import SettleReport
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 _ORDINARY = "it is an ordinary task of the same workflow; AsyncResult(id).forget() removes its result"
 _PUBLISHED = "it was published by an erased task or subscriber"
@@ -50,7 +51,7 @@ def _notes_on_expired_calls(workers: Sequence[Worker]) -> list[str]:
 class Leftovers:
     """The fields are those of `Remains`. An item is removed again if the same command erases it."""
 
-    def __init__(self, store: MongoStore, notes: Sequence[str]) -> None:
+    def __init__(self, store: Store, notes: Sequence[str]) -> None:
         self._store = store
         self.tasks: dict[str, str] = {}
         self.events: dict[str, str] = {}
@@ -75,7 +76,7 @@ class Leftovers:
         publishers = {*sources, *(key for effect in work for key in (effect.effect_id, *batch_sources(effect)))}
         with UnlessIndexIsPending():
             for page in pages_of(sorted(publishers), TASKS_PER_WRITE):
-                self.events |= dict.fromkeys(self._store.events.published_by(page), _PUBLISHED)
+                self.events |= dict.fromkeys(self._store.part(MongoEventSearch).published_by(page), _PUBLISHED)
             return
         self.notes.append(_NO_INDEX)
 
@@ -98,8 +99,12 @@ class Leftovers:
     def add_traced_to(self, tenant_id: str) -> None:
         """List the tasks and events of other tenants whose trace context names a tenant's event or task."""
         with UnlessIndexIsPending():
-            self.tasks |= dict.fromkeys(self._store.events.called_for_others(tenant_id), _FOR_OTHER_TENANT)
-            self.events |= dict.fromkeys(self._store.events.published_for_others(tenant_id), _FOR_OTHER_TENANT)
+            self.tasks |= dict.fromkeys(
+                self._store.part(MongoEventSearch).called_for_others(tenant_id), _FOR_OTHER_TENANT
+            )
+            self.events |= dict.fromkeys(
+                self._store.part(MongoEventSearch).published_for_others(tenant_id), _FOR_OTHER_TENANT
+            )
             return
         self.notes.append(_NO_INDEX)
 
@@ -107,7 +112,7 @@ class Leftovers:
         """Note what a search cannot count: a backend such as Redis, and the large values that no task leads to."""
         if self._has_other_backend:  # As a note, it would keep every search from being complete.
             self._warnings.append(_UNSEARCHED_BACKEND)
-        if self._store.events.has_unlisted_chunks(tenant_id):
+        if self._store.part(MongoEventSearch).has_unlisted_chunks(tenant_id):
             self.notes.append(_UNLISTED_CHUNKS)
 
     def remove(self, key: str) -> None:

@@ -13,14 +13,16 @@ from outbox_core.common.pages import pages_of
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
+from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.tasks.again import with_copies
 from outbox_core.operations.tasks.lookup import by_tenant
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 _TASK_FIELDS = ("tenant_id", "event_id", "place", "members")
 _CHORD_FIELDS = ("tenant_id", "chord_id", "place")
@@ -31,7 +33,7 @@ _ALL = 0
 class Relatives:
     """The part of the stored workflows that has been read. Chords and batches have keys like those of tasks."""
 
-    def __init__(self, store: MongoStore) -> None:
+    def __init__(self, store: Store) -> None:
         self._store = store
         self._later: dict[str, set[str]] = defaultdict(set)
         self._earlier: dict[str, set[str]] = defaultdict(set)
@@ -64,7 +66,9 @@ class Relatives:
         return self._stored(keys)
 
     def _stored(self, keys: Sequence[str]) -> list[StoredEffect]:
-        return [task for page in pages_of(keys, _IDS_PER_READ) for task in self._store.events.tasks(page)]
+        return [
+            task for page in pages_of(keys, _IDS_PER_READ) for task in self._store.part(MongoEventSearch).tasks(page)
+        ]
 
     def _follow(
         self, edges: Mapping[str, set[str]], tasks: Sequence[StoredEffect], seen: set[str]
@@ -93,7 +97,7 @@ class Relatives:
                 self._link(task.call_key, task_key(tenant_id, later_id))
             self._link(task_key(tenant_id, task.first_call.task_id), task.call_key)
         if unread := _unread(tenant_id, chord_ids, self._chords):
-            for chord in self._store.workflows.chords(tenant_id, unread, _CHORD_FIELDS):
+            for chord in self._store.part(MongoWorkflows).chords(tenant_id, unread, _CHORD_FIELDS):
                 root_ids.add(self._add_chord(chord, tenant_id).root)
         self._read_workflows(tenant_id, _unread(tenant_id, root_ids, self._roots))
         self._read_copies(tenant_id, tasks)
@@ -101,7 +105,7 @@ class Relatives:
     def _read_workflows(self, tenant_id: str, root_ids: Sequence[str]) -> None:
         if not root_ids:
             return
-        workflows = self._store.workflows
+        workflows = self._store.part(MongoWorkflows)
         keys = list(map(root_key, root_ids))
         tasks = workflows.related_tasks(None, keys, _TASK_FIELDS, _ALL)
         chords = workflows.related_chords(None, keys, _CHORD_FIELDS, _ALL)
@@ -119,7 +123,7 @@ class Relatives:
         by_first_call = defaultdict(list)
         for task in tasks:
             by_first_call[task.first_call.task_id].append(task.effect_id)
-        for copy in self._store.events.tasks(copies):
+        for copy in self._store.part(MongoEventSearch).tasks(copies):
             for key in by_first_call[copy.first_call.task_id]:
                 self._link(key, copy.effect_id)
 
@@ -138,7 +142,7 @@ class Relatives:
         place = stored_place(chord.get("place")) or Place()
         self._chords.add(chord_key)
         callers = self._callers(place, tenant_id, callers_tenant)
-        for member_id in self._store.events.members(tenant_id, [chord_id]):
+        for member_id in self._store.part(MongoEventSearch).members(tenant_id, [chord_id]):
             member = task_key(tenant_id, member_id)
             self.member_places[member] = Place(place.root, place.parent, place.after)
             self._link(member, chord_key)
@@ -152,7 +156,7 @@ class Relatives:
         keys = [task_key(tenant_id, one) for one in ids]
         if tenant_id == callers_tenant:
             return keys
-        own = {task.task_id for task in self._store.events.tasks(keys)}
+        own = {task.task_id for task in self._store.part(MongoEventSearch).tasks(keys)}
         return [*keys, *(task_key(callers_tenant, one) for one in ids if one not in own)]
 
     def _link(self, earlier: str, later: str) -> None:

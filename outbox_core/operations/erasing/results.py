@@ -23,8 +23,11 @@ from outbox_core.engine.model.remains import MAX_LISTED
 from outbox_core.engine.workflows.ending import FORGET_RESULTS, WRITE_RESULT
 from outbox_core.engine.workflows.places import root_key
 from outbox_core.engine.workflows.steps import plain_message
+from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.narrowing import first_tasks
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.sql.merged import copies_key
@@ -35,7 +38,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 UNWRITTEN = f"results still wait for Redis; try again when the calls of {WRITE_RESULT} have succeeded, or cancel those"
@@ -60,7 +63,7 @@ class _Target(NamedTuple):
 class ResultEraser:
     """Forgets results for one command. Every method may raise TransientError."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
+    def __init__(self, store: Store, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
         self._failed_backends: set[str] = set()
@@ -153,22 +156,22 @@ class ResultEraser:
         """A failure is also the result of the steps that never ran. Only a chain's first step lists them all."""
         if not failed:
             return set()
-        workflows = self._store.workflows
+        workflows = self._store.part(MongoWorkflows)
         failed_ids = [task.task_id for task in failed]
         chord_ids = [member.chord_id for task in failed for member in task.members]
         chords = workflows.related_chords(tenant_id, [*failed_ids, *chord_ids], ["related"], _ALL)
         keys = {key for chord in chords for key in stored_ids(chord.get("related"))}
         keys.update(key for task in (*failed, *self._related(tenant_id, failed_ids)) for key in task.related)
         ids = set(filter(is_event_id, keys))
-        stored = self._store.events.tasks([task_key(tenant_id, task_id) for task_id in ids])
+        stored = self._store.part(MongoEventSearch).tasks([task_key(tenant_id, task_id) for task_id in ids])
         return ids - {task.task_id for task in stored if not task.replaced_by}
 
     def _related(self, tenant_id: str, keys: Collection[str]) -> Sequence[StoredEffect]:
-        return self._store.workflows.related_tasks(tenant_id, list(keys), _FIELDS, _ALL) if keys else ()
+        return self._store.part(MongoWorkflows).related_tasks(tenant_id, list(keys), _FIELDS, _ALL) if keys else ()
 
     def _without_shared(self, tenant_id: str, ids: set[str]) -> set[str]:
         """These backends have one result for each id, which may be that of another tenant's task."""
-        found = self._store.workflows.tasks(None, list(ids), ["tenant_id", "event_id", "erased"])
+        found = self._store.part(MongoWorkflows).tasks(None, list(ids), ["tenant_id", "event_id", "erased"])
         shared = {task.task_id for task in found if task.tenant_id != tenant_id and not task.is_erased}
         self._shared_ids = (self._shared_ids - ids) | shared
         return ids - shared
@@ -205,7 +208,7 @@ class ResultEraser:
         now = self._store.maintenance.estimated_now()
         states = (*UNFINISHED_STATES, TaskState.FAILED)
         scan = TaskScan(now=now, states=states, tenant_id=tenant_id, name=name, oldest_first=True)
-        return first_tasks(self._store.search, scan, limit)
+        return first_tasks(self._store.part(MongoSearch), scan, limit)
 
 
 def ordinary_ids(task: StoredEffect) -> list[str]:

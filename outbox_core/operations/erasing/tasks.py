@@ -17,15 +17,18 @@ from outbox_core.engine.workflows.store.undo_data import uncalled_undos
 from outbox_core.operations.erasing.leftovers import Leftovers
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, end_abandoned, obstacle_in
+from outbox_core.operations.events.store.erasing import MongoEventData
+from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.tasks.data import DataChanger
 from outbox_core.operations.tasks.lookup import by_tenant
+from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.erasing.postgres import PostgresAccess
 
@@ -37,7 +40,7 @@ class TaskEraser:
 
     def __init__(
         self,
-        store: MongoStore,
+        store: Store,
         runtime: Runtime,
         request: OperatorRequest,
         postgres: PostgresAccess,
@@ -115,19 +118,21 @@ class TaskEraser:
 
     def _current(self, tasks: Sequence[StoredEffect]) -> list[StoredEffect]:
         pages = pages_of([task.effect_id for task in tasks], TASKS_PER_WRITE)
-        return [task for page in pages for task in self._store.events.tasks(page)]
+        return [task for page in pages for task in self._store.part(MongoEventSearch).tasks(page)]
 
     def _keep_places(self, calls: Sequence[StoredEffect]) -> None:
         """A chord is deleted with its first erased member. After a crash, the others must still be found."""
         places = self._relatives.member_places
         members = [call for call in calls if call.place is None and call.effect_id in places]
         for tenant_id, own in by_tenant(members).items():
-            self._store.tenant(tenant_id).task_data.give_places({one.effect_id: places[one.effect_id] for one in own})
+            self._store.tenant(tenant_id).part(MongoTenantTasks).give_places(
+                {one.effect_id: places[one.effect_id] for one in own}
+            )
 
     def _erase_chunks(self, tasks: Sequence[StoredEffect]) -> None:
         """No task lists the large arguments that a merge or a replacement has overwritten."""
         for tenant_id, own in by_tenant(tasks).items():
-            if not self.dry_run and not self._store.tenant(tenant_id).event_data.erase_chunks((), own):
+            if not self.dry_run and not self._store.tenant(tenant_id).part(MongoEventData).erase_chunks((), own):
                 self.leftovers.notes.append(_NEW_CHUNK)
 
     def _note_surroundings(self, rows: Sequence[StoredEffect], work: Sequence[StoredEffect]) -> None:
@@ -136,7 +141,9 @@ class TaskEraser:
         self.leftovers.add_outputs(work)
         sources = {row.source for row in rows if row.source}
         sources.update(join_key(row.tenant_id, row.origin_event_id) for row in rows if row.has_origin)
-        self.leftovers.events |= dict.fromkeys(self._store.events.with_data(sources), "it has led to an erased task")
+        self.leftovers.events |= dict.fromkeys(
+            self._store.part(MongoEventSearch).with_data(sources), "it has led to an erased task"
+        )
 
     def _note(self, tasks: Sequence[StoredEffect], relation: str) -> None:
         for task in tasks:
@@ -149,7 +156,7 @@ class TaskEraser:
             if self.dry_run:
                 gone = selected_among(page)
             else:
-                gone = [task.effect_id for task in self._store.events.tasks(page) if task.is_erased]
+                gone = [task.effect_id for task in self._store.part(MongoEventSearch).tasks(page) if task.is_erased]
             for effect_id in gone:
                 self.leftovers.remove(effect_id)
         for effect_id in self._counted:

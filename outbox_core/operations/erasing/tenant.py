@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import require_id
 from outbox_core.engine.model.remains import Remains
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.leftovers import Leftovers
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
-from outbox_core.operations.erasing.store.mongo import naming
+from outbox_core.operations.erasing.store.mongo import MongoTenantData, naming
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
-    from outbox_core.operations.erasing.store.mongo import MongoTenantData
 
 _AUDIT_CODE = "tenant:erased"
 
@@ -38,7 +38,7 @@ class TenantErasure:
         self._has_read_work = False
         if outbox.settings.uses_mongo:
             self._leftovers = Leftovers(outbox.store, self._access.notes)
-            self._mongo = outbox.tenant(tenant_id).tenant_data
+            self._mongo = outbox.tenant(tenant_id).part(MongoTenantData)
             self._results = ResultEraser(outbox.store, outbox.runtime)
         if outbox.settings.postgres_url and not self._access.is_skipped:
             from outbox_core.operations.erasing.store.postgres import PostgresTenantData  # noqa: PLC0415 - an extra
@@ -121,6 +121,6 @@ class TenantErasure:
 
         def finish(opened: OutboxTransaction) -> None:
             data.delete_counters(opened.transaction)
-            tenant.audit.note(_AUDIT_CODE, self._tenant, request, opened.transaction)
+            tenant.part(MongoAuditLog).note(_AUDIT_CODE, self._tenant, request, opened.transaction)
 
         retry_transaction(tenant, self._outbox.runtime, finish)

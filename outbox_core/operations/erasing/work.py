@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 TASKS_PER_WRITE = 100
 
@@ -35,7 +35,7 @@ def obstacle_in(work: Sequence[StoredEffect]) -> str:
     return ""
 
 
-def end_abandoned(store: MongoStore, work: Sequence[StoredEffect]) -> None:
+def end_abandoned(store: Store, work: Sequence[StoredEffect]) -> None:
     """End the replaced tasks whose canvas cannot finish, now that its failed tasks have been discarded."""
     for owner, own in by_tenant(work).items():
         if abandoned := _replaced_by_failures(own):

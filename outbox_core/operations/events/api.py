@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import Id, as_id, is_text, require_event_id
 from outbox_core.common.times import time_range
 from outbox_core.errors import InvalidInputError
+from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.tasks.api import TaskOperatorMethods
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class EventOperatorMethods(TaskOperatorMethods):
             until=last,
         )
         words = None if search is None else ArgumentSearch(search)
-        return EventQuery(self, EventReader(self.store.events, terms, words))
+        return EventQuery(self, EventReader(self.store.part(MongoEventSearch), terms, words))
 
     def event(self, event_id: Id, tenant: Id | None = None) -> EventDetail:
         """Describe an event, what it has started, and the events that have caused it.

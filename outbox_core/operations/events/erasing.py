@@ -20,15 +20,19 @@ from outbox_core.common.ids import effect_label, join_key, task_key
 from outbox_core.common.pages import pages_of
 from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.states import State
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import OutboxError
 from outbox_core.events.staged_events import relay_tenant
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.leftovers import Leftovers
 from outbox_core.operations.erasing.searching import CountingSearch
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources, end_abandoned, obstacle_in
+from outbox_core.operations.events.store.erasing import MongoEventData
+from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.tasks.data import DataChanger
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.tasks.query import TaskQuery
+from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.scan import KINDS, TaskScan
 from outbox_core.tasks.states import TaskState
@@ -39,13 +43,12 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import Event
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.erasing.postgres import PostgresAccess
-    from outbox_core.operations.events.store.search import MongoEventSearch
     from outbox_core.operations.tasks.api import TaskOperatorMethods
-    from outbox_core.store import TenantStore
 
 _AUDIT_CODE = "events:erased"
 _MAX_ROUNDS = 3
@@ -78,7 +81,7 @@ class EventEraser:
 
     def erase(self, events: Sequence[Event]) -> SettleReport:
         """Erase a page of events. Those whose data is still needed are reported as failures."""
-        drains = self._store.events.drains(events)
+        drains = self._store.part(MongoEventSearch).drains(events)
         report = SettleReport()
         drained = defaultdict(list)
         complete = self._completely_erased(events)
@@ -104,7 +107,7 @@ class EventEraser:
         by_key = {join_key(event.tenant_id, event.event_id): event for event in events}
         if self._dry_run:
             self._counted.update(key for key, event in by_key.items() if event.trace)
-        self.leftovers.add_outputs(work, [*by_key, *self._store.events.batches(by_key)])
+        self.leftovers.add_outputs(work, [*by_key, *self._store.part(MongoEventSearch).batches(by_key)])
         for key in (*by_key, *self._counted.intersection(self.leftovers.events)):
             self.leftovers.remove(key)
         if any(event.attributes.reason for event in events):
@@ -113,10 +116,10 @@ class EventEraser:
     def _completely_erased(self, events: Sequence[Event]) -> set[str]:
         """Return their keys. A backfill that had read an event before its erasure may have added a launch since."""
         keys = {join_key(event.tenant_id, event.event_id) for event in events if event.erased}
-        effects = self._store.events.effects(keys) if keys else ()
+        effects = self._store.part(MongoEventSearch).effects(keys) if keys else ()
         return keys - {join_key(effect.tenant_id, effect.event_id) for effect in effects if not effect.is_erased}
 
-    def _erase_or_split(self, tenant: TenantStore, events: Sequence[Event]) -> SettleReport:
+    def _erase_or_split(self, tenant: Tenant, events: Sequence[Event]) -> SettleReport:
         obstacle = self._try(tenant, events)
         if not obstacle:
             return SettleReport(settled=len(events))
@@ -125,33 +128,33 @@ class EventEraser:
         half = len(events) // 2
         return self._erase_or_split(tenant, events[:half]) + self._erase_or_split(tenant, events[half:])
 
-    def _try(self, tenant: TenantStore, events: Sequence[Event]) -> str:
+    def _try(self, tenant: Tenant, events: Sequence[Event]) -> str:
         """Erase all of the events and return "", or return what prevents that."""
         event_ids = [event.event_id for event in events]
-        work = _work_of(self._store.events, tenant.tenant_id, event_ids)
+        work = _work_of(self._store.part(MongoEventSearch), tenant.tenant_id, event_ids)
         if self._dry_run:
             if not (obstacle := obstacle_in(work)):
                 self._note_erased(events, work)
             return obstacle
-        tenant.event_data.require_privilege()
+        tenant.part(MongoEventData).require_privilege()
         for _ in range(_MAX_ROUNDS):
             if obstacle := obstacle_in(work) or self._erase_work(tenant, event_ids, work):
                 return obstacle
             self._postgres.require_relayed("events")
-            work = _work_of(self._store.events, tenant.tenant_id, event_ids)
+            work = _work_of(self._store.part(MongoEventSearch), tenant.tenant_id, event_ids)
             if all(effect.is_erased for effect in work):
                 return self._finish(tenant, events, work)
         return _CHANGING
 
-    def _erase_work(self, tenant: TenantStore, event_ids: Sequence[str], work: Sequence[StoredEffect]) -> str:
+    def _erase_work(self, tenant: Tenant, event_ids: Sequence[str], work: Sequence[StoredEffect]) -> str:
         self._await_failure_reports(work)
         self._tasks.erase_copies([effect for effect in work if effect.is_erased or not effect.is_task])
         for owner, own in by_tenant(work).items():
-            self._store.tenant(owner).task_data.forget_failures([effect.effect_id for effect in own])
+            self._store.tenant(owner).part(MongoTenantTasks).forget_failures([effect.effect_id for effect in own])
 
         def write(opened: OutboxTransaction) -> None:
-            tenant.event_data.erase_outcomes(event_ids, opened.transaction)
-            tenant.audit.note(_AUDIT_CODE, tenant.tenant_id, self._request, opened.transaction)
+            tenant.part(MongoEventData).erase_outcomes(event_ids, opened.transaction)
+            tenant.part(MongoAuditLog).note(_AUDIT_CODE, tenant.tenant_id, self._request, opened.transaction)
 
         retry_transaction(tenant, self._runtime, write)
         self._tasks.erase_own_tasks(tenant)  # One of them may have carried the event through a transaction.
@@ -165,7 +168,7 @@ class EventEraser:
 
     def _erase_tasks(self, tasks: Sequence[StoredEffect]) -> str:
         for page in pages_of(tasks, TASKS_PER_WRITE):
-            current = self._store.events.tasks([task.effect_id for task in page])
+            current = self._store.part(MongoEventSearch).tasks([task.effect_id for task in page])
             for effect_id, reason in self._tasks.change(current).failures.items():
                 return f"{effect_label(effect_id)} has its data, and {reason}"
         return ""
@@ -181,18 +184,20 @@ class EventEraser:
         if remaining > timedelta(0) and any(worker.alive for worker in self._store.workers.all()):
             self._runtime.clock.sleep(min(remaining, _REPORTING).total_seconds())
 
-    def _finish(self, tenant: TenantStore, events: Sequence[Event], work: Sequence[StoredEffect]) -> str:
+    def _finish(self, tenant: Tenant, events: Sequence[Event], work: Sequence[StoredEffect]) -> str:
         relay_tenant(tenant, self._runtime)  # A staged duplicate has the same data.
         for owner, own in by_tenant(work).items():
             store = self._store.tenant(owner)
             keyed = [effect.effect_id for effect in own if effect.ordering_key]
             while keyed and store.effects.unblock(keyed).more:
                 pass
-            if not store.event_data.erase_keys(keyed):
+            if not store.part(MongoEventData).erase_keys(keyed):
                 return _CHANGING
-            if not store.event_data.erase_chunks([event.event_id for event in events], own):
+            if not store.part(MongoEventData).erase_chunks([event.event_id for event in events], own):
                 return _NEW_CHUNK
-        retry_transaction(tenant, self._runtime, lambda opened: tenant.event_data.erase(events, opened.transaction))
+        retry_transaction(
+            tenant, self._runtime, lambda opened: tenant.part(MongoEventData).erase(events, opened.transaction)
+        )
         self._note_erased(events, work)
         return ""
 
@@ -213,7 +218,7 @@ def note_searched_tasks(outbox: TaskOperatorMethods, leftovers: Leftovers, searc
             with_outputs=True,
         )
         page = TaskQuery(outbox.store, outbox.runtime, scan, words, ()).page()
-        words.check_other_copies(outbox.store.events, tenant_id)
+        words.check_other_copies(outbox.store.part(MongoEventSearch), tenant_id)
     except OutboxError as error:
         reason = one_line(str(error))
         leftovers.notes.append(f"could not check whether any task still has this data ({reason}); {_ERASE_TASKS}")

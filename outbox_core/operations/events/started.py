@@ -18,6 +18,7 @@ from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.operations.events.model import StartedWork, StoredEvent
+from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.explain.model import skip_text
 from outbox_core.subscriptions.matching import MATCHING_SKIPS, POISON, effects_for_event
 from outbox_core.subscriptions.past_matches import past_subscriptions
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewEffect
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.model import Event
     from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
@@ -43,7 +44,7 @@ _EVENTS_PER_READ = 100
 _MAX_NAMED = 5
 
 
-def describe_events(store: MongoStore, events: Sequence[FoundEvent]) -> list[StoredEvent]:
+def describe_events(store: Store, events: Sequence[FoundEvent]) -> list[StoredEvent]:
     """Return the events with their work. Raises TransientError."""
     described: list[StoredEvent] = []
     for start in range(0, len(events), _EVENTS_PER_READ):
@@ -55,12 +56,12 @@ def describe_events(store: MongoStore, events: Sequence[FoundEvent]) -> list[Sto
 class _Records:
     """The records of some events. They are read in the order in which they are written, after the cursors."""
 
-    def __init__(self, store: MongoStore, events: Sequence[FoundEvent]) -> None:
+    def __init__(self, store: Store, events: Sequence[FoundEvent]) -> None:
         keys = [found.key for found in events]
         self._store = store
-        self._drains = store.events.drains([found.event for found in events])
-        effects = store.events.effects(keys)
-        self._runs = store.events.runs(keys)
+        self._drains = store.part(MongoEventSearch).drains([found.event for found in events])
+        effects = store.part(MongoEventSearch).effects(keys)
+        self._runs = store.part(MongoEventSearch).runs(keys)
         self._tasks = self._read_tasks()
         self._now = store.maintenance.now()
         self._subscription_sets: dict[str, Sequence[Subscription] | None] = {}
@@ -75,9 +76,11 @@ class _Records:
     def _read_tasks(self) -> dict[str, StoredEffect]:
         """Return the tasks that the launches have called, or their newest copies, and those that replaced them."""
         called = {task_key(split_key(key)[0], run.task_id) for key, run in self._runs.items() if run.task_id}
-        tasks = {task.effect_id: task for task in self._store.events.tasks(called)}
+        tasks = {task.effect_id: task for task in self._store.part(MongoEventSearch).tasks(called)}
         tasks |= self._newest_copies(tasks)
-        replacing = self._store.events.tasks([key for task in tasks.values() for key in _replacing_ids(task)])
+        replacing = self._store.part(MongoEventSearch).tasks(
+            [key for task in tasks.values() for key in _replacing_ids(task)]
+        )
         return {task.effect_id: task for task in replacing} | tasks
 
     def _newest_copies(self, tasks: Mapping[str, StoredEffect]) -> dict[str, StoredEffect]:
@@ -93,7 +96,7 @@ class _Records:
         found: list[StoredEffect] = []
         with UnlessIndexIsPending():
             for tenant_id, of_tenant in event_ids.items():
-                found += self._store.events.subscribed_tasks(tenant_id, of_tenant)
+                found += self._store.part(MongoEventSearch).subscribed_tasks(tenant_id, of_tenant)
         copies = [task for task in found if task.first_call.task_id != task.task_id]
         copies.sort(key=lambda copy: copy.created_at or EPOCH)
         return {task_key(copy.tenant_id, copy.first_call.task_id): copy for copy in copies}

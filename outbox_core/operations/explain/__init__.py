@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.ids import is_event_id, split_key, task_key
 from outbox_core.engine.model.dead_letters import (
     AUDIT_CALLED_AGAIN,
@@ -24,9 +25,11 @@ from outbox_core.engine.model.matches import call_key_of
 from outbox_core.engine.model.outcomes import ENQUEUED
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Event
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.event import explain_entries, explain_event, explain_number
 from outbox_core.operations.explain.history import ACCEPTED, called_task_text, describe_effect, describe_run, moment
@@ -56,7 +59,9 @@ from outbox_core.operations.explain.task import own_reasons, task_status
 from outbox_core.operations.listing import event_id_of
 from outbox_core.subscriptions.backfill_launches import launch_ids_of
 from outbox_core.subscriptions.matching import MATCHING_SKIPS
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.display import one_line
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -65,12 +70,12 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.pauses.scopes import Pause
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.audit_codec import AuditRecord
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.explain.model import EffectSummary, RunSummary
-    from outbox_core.store import AuditRecord, TenantStore
 
 
 MAX_EVENTS = 1_000
@@ -97,7 +102,7 @@ _BATCHES_EACH = 10
 
 
 def explain(  # noqa: PLR0913 - one keyword per target
-    store: TenantStore,
+    store: Tenant,
     limits: Limits,
     pauses: Sequence[Pause],
     *,
@@ -109,7 +114,7 @@ def explain(  # noqa: PLR0913 - one keyword per target
     before: int | None = None,
     limit: int | None = None,
     data: bool = False,
-    deployment: MongoStore | None = None,
+    deployment: Store | None = None,
 ) -> Explanation:
     """Explain one target. Raises InvalidInputError unless exactly one is given and `limit` is in range."""
     if sum(item is not None for item in (event, card, subscription, effect, task)) != 1:
@@ -124,7 +129,7 @@ def explain(  # noqa: PLR0913 - one keyword per target
     if subscription is not None:
         return _explain_subscription(context, subscription, limit=limit or 100)
     effect_id = str(effect) if task is None else task_key(store.tenant_id, str(task))
-    stored = store.effects.stored([effect_id]).get(effect_id)
+    stored = store.part(MongoAdministeredEffects).stored([effect_id]).get(effect_id)
     if task is not None and stored is None:
         raise EffectNotFoundError(
             f"tenant {store.tenant_id} has no task {task!r:.200}; a chain's step is stored when the previous one ends"
@@ -141,9 +146,9 @@ def _explain_card(
     """
     store = context.store
     card = _card(store, card_id)
-    found = store.log.of_card(card_id, before=before, limit=limit + 1)
+    found = store.part(MongoEventLog).of_card(card_id, before=before, limit=limit + 1)
     entries = found[:limit]
-    if card is None and not entries and (before is None or not store.log.of_card(card_id, limit=1)):
+    if card is None and not entries and (before is None or not store.part(MongoEventLog).of_card(card_id, limit=1)):
         raise CardNotFoundError(f"tenant {store.tenant_id} has no card {card_id[:100]!r} and no events for it")
     events = tuple(explain_entries(context, entries, data=data))
     return CardExplanation(
@@ -181,7 +186,7 @@ def explain_stored(
     Raises EffectNotFoundError if neither exists.
     """
     store = context.store
-    run = store.effects.runs([effect_id]).get(effect_id)
+    run = store.part(MongoAdministeredEffects).runs([effect_id]).get(effect_id)
     if stored is None and run is None:
         raise EffectNotFoundError(
             f"tenant {store.tenant_id} has no effect or run {effect_id[:200]!r};"
@@ -209,7 +214,7 @@ def explain_stored(
         waits = filter(None, (context.flow_wait(stored), context.tenant_paused(), paused))
         effect = describe_effect(stored, context.now, waits, run)
     run_summary = None if run is None else describe_run(run)
-    records = store.audit.rows(subject=effect_id, limit=_MAX_AUDIT_RECORDS)
+    records = store.part(MongoAuditLog).rows(subject=effect_id, limit=_MAX_AUDIT_RECORDS)
     asked = tuple(map(_operator_action, reversed(records)))
     if effect is not None:
         effect = _with_restarts(effect, asked)
@@ -254,7 +259,7 @@ def _summary_in(event: EventExplanation, effect_id: str) -> EffectSummary | None
     return replace(effect, text=f"{effect.text}; task {split_key(task.effect_id)[-1]}: {task.text}")
 
 
-def _card_of(store: TenantStore, event: EventExplanation) -> Card | None:
+def _card_of(store: Tenant, event: EventExplanation) -> Card | None:
     attributes = event.event.attributes
     if attributes is None or not attributes.concerns_card:
         return None
@@ -299,15 +304,15 @@ def _event(
         event_id = parts[-1]
     seq = stored.seq if stored else None
     if is_event_id(event_id):
-        seq = context.store.log.find([event_id]).get(event_id)
+        seq = context.store.part(MongoEventLog).find([event_id]).get(event_id)
     if seq is None or not 1 <= seq <= context.head:
         return None
     return explain_number(context, seq, data=data)
 
 
-def _card(store: TenantStore, card_id: str) -> Card | None:
+def _card(store: Tenant, card_id: str) -> Card | None:
     try:
-        card = store.cards.get(card_id)
+        card = store.part(MongoCards).get(card_id)
     except CardNotFoundError:
         return None
     return replace(card, bot_args=_without_values(card.bot_args))
@@ -335,16 +340,20 @@ def _explain_subscription(context: ExplainContext, sub_id: str, *, limit: int) -
     store = context.store
     subscription = context.subscriptions.get(sub_id)
     if subscription is None:
-        disabled = store.subscriptions.get([sub_id]).get(sub_id)
+        disabled = store.part(MongoSubscriptions).get([sub_id]).get(sub_id)
         if disabled is not None and not isinstance(disabled, str) and disabled.shared:
             subscription = disabled
-    if subscription is None and not store.subscriptions.versions(sub_id):
-        unreadable = store.subscriptions.get([sub_id]).get(sub_id)
+    if subscription is None and not store.part(MongoSubscriptions).versions(sub_id):
+        unreadable = store.part(MongoSubscriptions).get([sub_id]).get(sub_id)
         why = f": it cannot be read: {unreadable}" if isinstance(unreadable, str) else ""
         raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id[:100]!r}{why}")
-    entries = store.log.read_before(context.cursor.seq + 1, limit, bare=True) if context.head else ()
+    entries = store.part(MongoEventLog).read_before(context.cursor.seq + 1, limit, bare=True) if context.head else ()
     entries = [entry for entry in entries if entry.seq > context.cursor.floor]
-    journal = store.progress.journal(entries[-1].seq - 1, entries[0].seq, _BATCHES_EACH * limit) if entries else ()
+    journal = (
+        store.part(MongoDrainProgress).journal(entries[-1].seq - 1, entries[0].seq, _BATCHES_EACH * limit)
+        if entries
+        else ()
+    )
     matched: list[Event] = []
     reasons: dict[str, MismatchReason] = {}
     for entry in entries:
@@ -410,9 +419,9 @@ def _batch_result(
 def _effect_counts(context: ExplainContext, sub_id: str, matched: Sequence[Event]) -> Mapping[str, int]:
     store = context.store
     keys = [launch_ids_of(event, sub_id)[-1] for event in matched]
-    found = dict(store.effects.stored(keys))
+    found = dict(store.part(MongoAdministeredEffects).stored(keys))
     enqueued = [key for key in keys if key not in found or found[key].outcome == ENQUEUED]
-    found |= context.tasks_of(store.effects.runs(enqueued))
+    found |= context.tasks_of(store.part(MongoAdministeredEffects).runs(enqueued))
     counted = Counter(
         f"{stored.state}:{stored.outcome}" if stored.state == State.DONE else str(stored.stored_state)
         for stored in found.values()

@@ -9,10 +9,11 @@ from outbox_core.engine.limits.survey import Source
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import default_queue
+from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 
 if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.operations.explain.context import ExplainContext
 
 MAX_AHEAD = 1_000
@@ -32,7 +33,9 @@ def calls_ahead(context: ExplainContext, effect: StoredEffect, quota: Quota) -> 
     """Return the earlier calls of a task that wait for the same limiter."""
     if context.deployment is None:
         return []
-    calls = context.deployment.limited_calls.competing(effect, quota, context.now, MAX_AHEAD, _default(context))
+    calls = context.deployment.part(MongoLimitedCalls).competing(
+        effect, quota, context.now, MAX_AHEAD, _default(context)
+    )
 
     def order(call: StoredEffect) -> tuple[object, ...]:
         return call.rank, call.not_before
@@ -56,11 +59,11 @@ def key_turn(context: ExplainContext, effect: StoredEffect) -> Place | None:
 
 
 def _of_each_key(
-    context: ExplainContext, store: MongoStore, effect: StoredEffect, quota: Quota
+    context: ExplainContext, store: Store, effect: StoredEffect, quota: Quota
 ) -> tuple[list[StoredEffect], bool]:
     """Return some due calls of each key that is not known to be full, and whether all those keys were read."""
     queue = str(effect.queue.unparked.named(_default(context)))
-    lines = store.limited_calls.due_lines(str(StoredQueue.parse(queue).parked), context.now, MAX_AHEAD)
+    lines = store.part(MongoLimitedCalls).due_lines(str(StoredQueue.parse(queue).parked), context.now, MAX_AHEAD)
     calls = [line.call for line in lines]
     source = Source(queue, _default(context))
     after = ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.controls import Controls
@@ -13,9 +14,12 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.workers import default_queue, only_default_queue
 from outbox_core.engine.pauses.scopes import PauseKind, holds
 from outbox_core.errors import AccessDeniedError
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import Cursor
 from outbox_core.operations.explain.history import moment
 from outbox_core.operations.limits.reading import declared_quotas, needed_quotas
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -27,11 +31,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored_queues import StoredQueue
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.pauses.scopes import Pause
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import TenantStore
 
 _MAX_ENTRIES = 100
 """Maximum batches read per event. An event is drained again if the cursor is rewound."""
@@ -61,16 +64,14 @@ class ExplainContext:
     `own_quotas` are the limits in this process's code.
     """
 
-    def __init__(
-        self, store: TenantStore, limits: Limits, pauses: Sequence[Pause], deployment: MongoStore | None = None
-    ) -> None:
+    def __init__(self, store: Tenant, limits: Limits, pauses: Sequence[Pause], deployment: Store | None = None) -> None:
         self.store = store
         self.deployment = deployment
         self.limits = limits
         self.own_quotas: Mapping[str, tuple[Quota, ...]] = {}
-        head = store.log.head()
-        self.cursor = store.progress.look() or Cursor(seq=0, rev=0, now=head.now)
-        self.head = head.last_seq if head.last_seq >= self.cursor.seq else store.log.head().last_seq
+        head = store.part(MongoEventLog).head()
+        self.cursor = store.part(MongoDrainProgress).look() or Cursor(seq=0, rev=0, now=head.now)
+        self.head = head.last_seq if head.last_seq >= self.cursor.seq else store.part(MongoEventLog).head().last_seq
         self.now: datetime = self.cursor.now
         self._pauses = pauses
         self.unreadable: list[str] = []
@@ -80,8 +81,8 @@ class ExplainContext:
     @cached_property
     def subscriptions(self) -> Mapping[str, Subscription]:
         """Current subscriptions, including disabled ones. Decoding errors are collected in `unreadable`."""
-        own = self.store.subscriptions.all(self.unreadable.append)
-        of_all = [one for one in self.store.subscriptions.enabled() if one.for_all_tenants]
+        own = self.store.part(MongoSubscriptions).all(self.unreadable.append)
+        of_all = [one for one in self.store.part(MongoSubscriptions).enabled() if one.for_all_tenants]
         return {subscription.sub_id: subscription for subscription in (*own, *of_all)}
 
     @cached_property
@@ -96,7 +97,7 @@ class ExplainContext:
             for launch_id, run in runs.items()
             if isinstance(run.get("result"), dict) and "task_id" in run["result"]
         }
-        tasks = self.store.effects.stored(set(keys.values()))
+        tasks = self.store.part(MongoAdministeredEffects).stored(set(keys.values()))
         found = {launch_id: tasks[key] for launch_id, key in keys.items() if key in tasks}
         # A bot may also return the id of a task.
         return {
@@ -109,18 +110,20 @@ class ExplainContext:
         """Return a task or, if a canvas has replaced it, a failed or else an unfinished task of that canvas."""
         if not task.replaced_by:
             return task
-        rows = self.store.effects.stored([task_key(self.store.tenant_id, one) for one in task.replaced_by])
+        rows = self.store.part(MongoAdministeredEffects).stored(
+            [task_key(self.store.tenant_id, one) for one in task.replaced_by]
+        )
         unfinished = [row for row in rows.values() if row.state != State.DONE]
         return min(unfinished, key=lambda row: row.state != State.FAILED, default=task)
 
     def subscription(self, sub_id: str) -> Subscription | str | None:
         """Return a current subscription, its decoding error, or None if it does not exist."""
-        return self.subscriptions.get(sub_id) or self.store.subscriptions.get([sub_id]).get(sub_id)
+        return self.subscriptions.get(sub_id) or self.store.part(MongoSubscriptions).get([sub_id]).get(sub_id)
 
     @cached_property
     def ahead(self) -> Sequence[LogEntry]:
         """The entries that the next drain batch would read."""
-        return self.store.log.read_after(self.cursor.seq, self.limits.event_batch, bare=True)
+        return self.store.part(MongoEventLog).read_after(self.cursor.seq, self.limits.event_batch, bare=True)
 
     @cached_property
     def workers(self) -> Sequence[Worker] | None:
@@ -142,12 +145,12 @@ class ExplainContext:
     def card_exists(self, card_id: str) -> bool:
         """Return whether a card exists and is not deleted."""
         if card_id not in self._card_exists:
-            self._card_exists[card_id] = card_id in self.store.cards.standing({card_id})
+            self._card_exists[card_id] = card_id in self.store.part(MongoCards).standing({card_id})
         return self._card_exists[card_id]
 
     def entries_of(self, seq: int) -> Sequence[JournalEntry]:
         """Read the journal entries that cover a sequence number, oldest first."""
-        return self.covering(self.store.progress.journal(seq - 1, seq, _MAX_ENTRIES), seq)
+        return self.covering(self.store.part(MongoDrainProgress).journal(seq - 1, seq, _MAX_ENTRIES), seq)
 
     def covering(self, journal: Sequence[JournalEntry], seq: int) -> Sequence[JournalEntry]:
         """Select the entries that cover a sequence number, oldest first."""
@@ -160,7 +163,7 @@ class ExplainContext:
         if entry.rules is None:
             return None
         if entry.rules not in self._sets:
-            stored = self.store.subscriptions.remembered(entry.rules) if entry.rules else ()
+            stored = self.store.part(MongoSubscriptions).remembered(entry.rules) if entry.rules else ()
             self._sets[entry.rules] = (
                 None if stored is None else {subscription.sub_id: subscription for subscription in stored}
             )
@@ -190,10 +193,10 @@ class ExplainContext:
             return []
         if self.deployment is not None and (found := self._declared_limits(self.deployment, effect)):
             return found
-        last = self.store.effects.limiter(name)
+        last = self.store.part(MongoAdministeredEffects).limiter(name)
         return [] if last is None else [AppliedLimit(Quota(name), last, Controls(), effect.tenant_id)]
 
-    def _declared_limits(self, deployment: MongoStore, effect: StoredEffect) -> list[AppliedLimit]:
+    def _declared_limits(self, deployment: Store, effect: StoredEffect) -> list[AppliedLimit]:
         tenant_id = effect.tenant_id
         found = []
         for quota in needed_quotas(self.quotas, str(effect.queue)):

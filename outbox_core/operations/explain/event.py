@@ -13,6 +13,8 @@ from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
 from outbox_core.errors import EventNotFoundError
 from outbox_core.events.model import Event, Undecodable, contiguous_length
+from outbox_core.events.store.log import MongoEventLog
+from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.events.subscriptions import Subscription, differences
 from outbox_core.operations.explain.history import called_task_text, describe_effect, describe_run, moment
 from outbox_core.operations.explain.model import (
@@ -31,6 +33,7 @@ from outbox_core.operations.explain.obstacles import obstacles
 from outbox_core.operations.listing import effects_of, event_id_of, seqs_by_event_id
 from outbox_core.subscriptions.backfill_launches import launch_ids_of
 from outbox_core.subscriptions.matching import MATCHING_SKIPS
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
@@ -53,10 +56,14 @@ def explain_event(context: ExplainContext, event: str | int, *, data: bool) -> E
     EventNotFoundError if the event is not in the log.
     """
     store = context.store
-    seq = event if isinstance(event, int) else store.log.find([event]).get(event)
+    seq = event if isinstance(event, int) else store.part(MongoEventLog).find([event]).get(event)
     if seq is None:
         pruned = f"; events up to sequence {context.cursor.floor} were pruned" if context.cursor.floor else ""
-        staged = "; some of its published events still wait for a worker to add them" if store.staged.exist() else ""
+        staged = (
+            "; some of its published events still wait for a worker to add them"
+            if store.part(MongoStagedEvents).exist()
+            else ""
+        )
         missing = f"tenant {store.tenant_id} has no event {str(event)[:100]!r} in its log"
         raise EventNotFoundError(missing + pruned + staged)
     if isinstance(event, str):
@@ -70,7 +77,7 @@ def explain_event(context: ExplainContext, event: str | int, *, data: bool) -> E
 
 def explain_number(context: ExplainContext, seq: int, *, data: bool) -> EventExplanation:
     """Explain an allocated sequence number."""
-    found = context.store.log.read_after(seq - 1, 1)
+    found = context.store.part(MongoEventLog).read_after(seq - 1, 1)
     if not found or found[0].seq != seq:
         return _EventExplainer(context, seq, None, data=data, tasks={}).explain((), {})
     return explain_entries(context, found, data=data)[0]
@@ -81,7 +88,7 @@ def explain_entries(context: ExplainContext, entries: Sequence[LogEntry], *, dat
     store = context.store
     stored = effects_of(store, entries)
     event_ids = list(seqs_by_event_id(store.tenant_id, entries))
-    stored_runs = store.effects.runs_of(event_ids) if event_ids else {}
+    stored_runs = store.part(MongoAdministeredEffects).runs_of(event_ids) if event_ids else {}
     runs: dict[str, dict[str, Mapping[str, Any]]] = {}
     for effect_id, run in stored_runs.items():
         runs.setdefault(split_key(effect_id)[1], {})[effect_id] = run

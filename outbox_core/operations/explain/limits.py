@@ -17,6 +17,7 @@ from outbox_core.operations.explain.history import moment, span
 from outbox_core.operations.explain.reasons import Cause, Reason
 from outbox_core.operations.limits.reading import OF_TASK, shared_keys
 from outbox_core.operations.masking import charges_for_display, quoted_key
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -50,7 +51,7 @@ def limit_waits(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     uses = [limit_use(context, limit) for limit in limits]
     if any(uses):
         yield from _waits(context, effect, limits, uses)
-    slots = context.store.effects.limiter(TENANT_LIMIT)
+    slots = context.store.part(MongoAdministeredEffects).limiter(TENANT_LIMIT)
     if slots is not None and (holders := _holders_if_full(context, slots)):
         yield f"all slots of its tenant are in use by {holders}; wait, or raise OUTBOX_TENANT_SLOTS"
 

@@ -10,13 +10,14 @@ from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE, Timed
 from outbox_core.errors import AccessDeniedError
 from outbox_core.operations.explain.history import span
 from outbox_core.operations.health.results import MAX_LISTED, CheckResult
+from outbox_core.operations.health.store.future_times import MongoFutureTimes
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.periodic.rewinding import rewinding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 _FAR_OFF = timedelta(minutes=1)
 _BY_WORKERS = "a worker of this release corrects these times when it starts or notices the change"
@@ -28,7 +29,7 @@ _FOR_HOLDS = "holds keep their stored ends, so check them with `outbox limits`, 
 _FOR_PAUSES = "pauses with a duration keep their stored ends, so lift them with"
 
 
-def clock_difference(store: MongoStore) -> CheckResult | None:
+def clock_difference(store: Store) -> CheckResult | None:
     """Return a result if MongoDB's clock differs from this machine's. The time that the read takes does not count."""
     sent_at = _local_now()
     server_now = store.maintenance.now()
@@ -49,9 +50,9 @@ def _local_now() -> datetime:
     return datetime.now(UTC)  # noqa: TID251 - this machine's clock is the subject of the check
 
 
-def future_times(store: MongoStore) -> CheckResult | None:
+def future_times(store: Store) -> CheckResult | None:
     """Return a result if unfinished work has times from before MongoDB's clock went back."""
-    sample = store.future_times.sample_schedules()
+    sample = store.part(MongoFutureTimes).sample_schedules()
     pauses = store.pauses.all()
     now = store.maintenance.now()
     latest = dict(_latest_times(store, now))
@@ -62,7 +63,7 @@ def future_times(store: MongoStore) -> CheckResult | None:
     times = list(latest.values())
     if Timed.CALLS in latest:
         fixes.append(_FOR_CALLS)
-    if held_at := store.future_times.latest_hold(now):
+    if held_at := store.part(MongoFutureTimes).latest_hold(now):
         kinds.append("holds")
         fixes.append(_FOR_HOLDS)
         times.append(held_at)
@@ -78,9 +79,11 @@ def future_times(store: MongoStore) -> CheckResult | None:
     return CheckResult("warning", text, "; ".join(fixes))
 
 
-def _latest_times(store: MongoStore, now: datetime) -> Iterator[tuple[Timed, datetime]]:
+def _latest_times(store: Store, now: datetime) -> Iterator[tuple[Timed, datetime]]:
     for kind in Timed:
         with suppress(AccessDeniedError):  # The check of the privileges reports that.
             # Each read takes time, and a record that is written meanwhile must not seem to be in the future.
-            if (at := store.future_times.latest(kind, now)) and at > store.maintenance.now() + CLOCK_TOLERANCE:
+            if (
+                at := store.part(MongoFutureTimes).latest(kind, now)
+            ) and at > store.maintenance.now() + CLOCK_TOLERANCE:
                 yield kind, at

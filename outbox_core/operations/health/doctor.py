@@ -15,7 +15,6 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import Service
 from outbox_core.engine.mongo.errors import has_timed_out
 from outbox_core.engine.mongo.features import lacks_index
-from outbox_core.engine.store.store import driver_database
 from outbox_core.engine.telemetry.meters import Alarm
 from outbox_core.engine.workflows.versions import UNDECLARED
 from outbox_core.errors import AccessDeniedError, OutboxError, UnreachableError
@@ -41,14 +40,19 @@ from outbox_core.operations.health.store.deployment import (
 )
 from outbox_core.operations.health.store.overdue import OverdueEffects
 from outbox_core.operations.health.store.storage import read_storage
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 from outbox_core.operations.limits.reading import KnownLimits
 from outbox_core.operations.limits.stale import stale_overrides
+from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.schema.steps import background_steps
 from outbox_core.subscriptions.declaring import IN_USE
 from outbox_core.subscriptions.shared import shared_subscriptions
+from outbox_core.subscriptions.store.declarations import MongoDeclarations
+from outbox_core.subscriptions.store.subscriptions import SharedSubscriptions
 from outbox_core.subscriptions.versions import declared_by
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import beat_key
 from outbox_core.tasks.registry import handlers_of
 
@@ -82,7 +86,7 @@ class _InUse(NamedTuple):
 def uses_events(outbox: OperatorMethods) -> bool:
     """Return whether a deployment has subscriptions or consumers, including ended and retired ones."""
     return any(next(outbox.tenants(having=kind), "") for kind in ("subscriptions", "consumers")) or bool(
-        outbox.store.all_tenants.all()
+        outbox.store.part(SharedSubscriptions).all()
     )
 
 
@@ -90,7 +94,7 @@ def _has_subscriptions(outbox: OperatorMethods) -> bool:
     """Return whether a subscription is in use. A declared one keeps its document after it has ended."""
     if any(outbox.tenants(having="subscriptions")) or shared_subscriptions(outbox.store):
         return True
-    return any(declaration.state in IN_USE for declaration in outbox.store.declarations.all().values())
+    return any(declaration.state in IN_USE for declaration in outbox.store.part(MongoDeclarations).all().values())
 
 
 def _has_consumers(outbox: OperatorMethods) -> bool:
@@ -214,9 +218,9 @@ class Doctor:
 
     @cached_property
     def _in_use(self) -> _InUse:
-        bots = bots_in_use(driver_database(self._outbox.store))
+        bots = bots_in_use(self._outbox.store.database)
         store = self._outbox.store
-        due = store.limited_calls.needing_workers(store.maintenance.due_queues())
+        due = store.part(MongoLimitedCalls).needing_workers(store.maintenance.due_queues())
         queues = {StoredQueue.parse(queue).name for queue in due}
         queues |= {bot.flow.queue for bot in registry if bot.bot_id in bots}
         # Another service's workers may use another broker, and so not answer.
@@ -260,7 +264,7 @@ class Doctor:
 
     def _overdue_calls(self) -> CheckResult | None:
         store = self._outbox.store
-        effects = OverdueEffects(driver_database(store), store.maintenance.now() - OVERDUE_AFTER)
+        effects = OverdueEffects(store.database, store.maintenance.now() - OVERDUE_AFTER)
         return OverdueCalls(store, self._outbox.runtime, effects).result()
 
     def _between_services(self) -> Iterator[tuple[str, CheckResult]]:
@@ -313,19 +317,19 @@ class Doctor:
 
     def _replica_set(self) -> CheckResult:
         """Probe the writes first, because the check of the server's features would wait for one."""
-        refusal = self._outbox.store.write_probe.refusal()
+        refusal = self._outbox.store.part(MongoWriteProbe).refusal()
         if refusal and not refusal.is_for_this_user:
             self._refusal = refusal
             return CheckResult("ok", "connected")
         if self._role in _WRITING_ROLES:
             self._refusal = refusal
-        members = data_members(driver_database(self._outbox.store))
+        members = data_members(self._outbox.store.database)
         if members is None or members >= _SAFE_MEMBERS:
             return CheckResult("ok", f"connected to {members} members" if members else "connected to a sharded cluster")
         return CheckResult("warning", f"connected, but only {members} member(s) hold data", "use three in production")
 
     def _privileges(self) -> CheckResult:
-        missing = missing_privileges(driver_database(self._outbox.store), self._role)
+        missing = missing_privileges(self._outbox.store.database, self._role)
         fix = f"run `outbox schema --roles`, and use a user with the role {self._outbox.settings.mongo_db}-{self._role}"
         if missing is None:
             return CheckResult("warning", "no MongoDB user is logged in", fix)
@@ -333,7 +337,7 @@ class Doctor:
         return finding_of(missing, "the user may not", fix) or sufficient
 
     def _schema(self) -> CheckResult:
-        pending = [step for database in self._outbox.databases for step in database.maintenance.pending_schema()]
+        pending = [step for one in self._outbox.databases for step in self._outbox.schema_of(one).pending_schema()]
         if not background_steps().issuperset(pending):
             return CheckResult("error", f"missing steps: {len(pending)}", "run `outbox schema`")
         if pending:
@@ -355,7 +359,7 @@ class Doctor:
             if may_be_bots and (unchecked := finding_of(unknown, "not known without the app:", LOAD_APP, "warning")):
                 return unchecked
         cancel = "to drop the calls of a removed task, use `outbox tasks cancel --name NAME`"
-        if unknown and not self._outbox.store.declarations.all().keys().isdisjoint(unknown):
+        if unknown and not self._outbox.store.part(MongoDeclarations).all().keys().isdisjoint(unknown):
             cancel += ", after ending its subscription with `outbox subscriptions remove NAME`"
         if self._has_bots:
             fix = f"add their modules to OUTBOX_BOTS or to the app, on every worker; {cancel}"
@@ -387,7 +391,7 @@ class Doctor:
 
     def _schedules(self, entries: Entries, reasons: Mapping[str, str]) -> CheckResult:
         """Beat records the entries that only its scheduler stores."""
-        document = self._outbox.store.task_schedules.get(beat_key(entries.app)) or {}
+        document = self._outbox.store.part(MongoTaskSchedules).get(beat_key(entries.app)) or {}
         recorded = document.get("sent_by_beat")
         reasons = {**dict.fromkeys(map(str, document.get("fired_by_beat") or ()), "no worker has it"), **reasons}
         fired = {entry.definition.name for entry in entries.by_key.values()}
@@ -403,7 +407,11 @@ class Doctor:
         return CheckResult("ok", f"workers fire all {len(fired)} entries of beat_schedule")
 
     def _subscriptions(self) -> CheckResult:
-        stored = {sub_id: one for sub_id, one in self._outbox.store.declarations.all().items() if one.state in IN_USE}
+        stored = {
+            sub_id: one
+            for sub_id, one in self._outbox.store.part(MongoDeclarations).all().items()
+            if one.state in IN_USE
+        }
         active = {sub_id for sub_id, one in stored.items() if one.subscription.enabled}
         missing = sorted(declared_by(self._outbox.tasks).keys() - active)
         fix = self._unless_refused("start a worker that has these tasks, or run `celery -A APP outbox schema`")
@@ -448,7 +456,7 @@ class Doctor:
 
     def _storage(self) -> CheckResult:
         try:
-            storage = read_storage(driver_database(self._outbox.store))
+            storage = read_storage(self._outbox.store.database)
         except AccessDeniedError:
             return CheckResult("warning", "the user may not read its size", "run `outbox schema --roles`")
         return CheckResult("ok", describe_storage(storage, self._outbox.tasks, self._outbox.settings.event_retention))
@@ -459,9 +467,9 @@ class Doctor:
             return CheckResult("ok", f"these tasks need the outbox: {own}" if own else "`durable=` can be reverted")
         counts = {
             "unfinished or failed calls": sum(self._outbox.overview().rows.values()),
-            "members of chords": unfinished_chords(driver_database(self._outbox.store)),
+            "members of chords": unfinished_chords(self._outbox.store.database),
             "calls in PostgreSQL": self._overview.relay.rows if self._overview.relay else 0,
-            "schedules": len(self._outbox.store.task_schedules.page(f"{TASKS}|", "", _MAX_COUNTED)),
+            "schedules": len(self._outbox.store.part(MongoTaskSchedules).page(f"{TASKS}|", "", _MAX_COUNTED)),
         }
         needs = [*(f"{what} ({count:,})" for what, count in counts.items() if count), *code.settings, own]
         if self._overview.relay and self._overview.relay.error:

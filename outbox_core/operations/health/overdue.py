@@ -11,18 +11,20 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import default_queue
 from outbox_core.engine.pauses.scopes import PauseKind
+from outbox_core.events.store.schedules import MongoSchedules
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.history import span
 from outbox_core.operations.explain.limits import limit_use
 from outbox_core.operations.explain.obstacles import obstacles
 from outbox_core.operations.explain.reasons import Fault, Unhindered
 from outbox_core.operations.health.results import MAX_LISTED, CheckResult
+from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.health.store.overdue import OverdueEffects
     from outbox_core.telemetry.metrics import Overview
@@ -51,7 +53,7 @@ class OverdueCalls:
     A parked call is overdue only if its line is, and a call in an entry queue only if a permit is free.
     """
 
-    def __init__(self, store: MongoStore, runtime: Runtime, effects: OverdueEffects) -> None:
+    def __init__(self, store: Store, runtime: Runtime, effects: OverdueEffects) -> None:
         self._store = store
         self._runtime = runtime
         self._effects = effects
@@ -76,7 +78,11 @@ class OverdueCalls:
             tenants = [tenant for tenant in tenants_by_queue[queue] if tenant not in paused][:_MAX_TENANTS]
             found = filter(None, (self._effects.next_in(queue, tenant) for tenant in tenants))
             oldest = max(filter(self._may_run, found), key=self._waited, default=None)
-            if oldest and StoredQueue.parse(queue).is_entry and not self._store.limited_calls.needing_workers([queue]):
+            if (
+                oldest
+                and StoredQueue.parse(queue).is_entry
+                and not self._store.part(MongoLimitedCalls).needing_workers([queue])
+            ):
                 yield self._intended(oldest)
             elif StoredQueue.parse(queue).is_parked and (first := self._first_of_overdue_line(queue, paused)):
                 yield self._in_queue(first)
@@ -86,7 +92,7 @@ class OverdueCalls:
                 yield self._in_queue(oldest)
 
     def _first_of_overdue_line(self, queue: str, paused: Collection[str]) -> StoredEffect | None:
-        lines = self._store.limited_calls.due_lines(queue, self._effects.until, _MAX_TENANTS, paused)
+        lines = self._store.part(MongoLimitedCalls).due_lines(queue, self._effects.until, _MAX_TENANTS, paused)
         found = filter(None, (self._effects.read(line.call) for line in lines))
         return next(filter(self._may_run, found), None)
 
@@ -179,14 +185,14 @@ def overdue_consumers(overview: Overview) -> CheckResult | None:
     return CheckResult("warning", text, "`outbox consumers show` says whether it fails, or no process runs it")
 
 
-def overdue_schedules(store: MongoStore, overview: Overview) -> CheckResult | None:
+def overdue_schedules(store: Store, overview: Overview) -> CheckResult | None:
     """Return a result if a schedule of a task or of events has not been fired."""
     texts = []
     fixes = []
     if overview.schedules.overdue >= _SCHEDULE_OVERDUE_AFTER:
         texts.append(f"a periodic task is {span(overview.schedules.overdue)} overdue")
         fixes.append("`outbox schedules` shows it, and which worker it needs")
-    for stored in store.schedules.due(1):
+    for stored in store.part(MongoSchedules).due(1):
         late = stored["now"] - (stored_time(stored, "check_at") or stored["now"])
         if late >= _SCHEDULE_OVERDUE_AFTER:
             texts.append(f"the event schedule {stored['_id']!s:.140} is {span(late)} overdue")

@@ -11,11 +11,14 @@ from outbox_core.common.ids import LIBRARY_PREFIXES, TASKS, join_key
 from outbox_core.engine.model.workers import service_has_task
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.tasks.narrowing import first_tasks
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.subscriptions.declaring import IN_USE
 from outbox_core.subscriptions.retiring import service_of_declaration
+from outbox_core.subscriptions.store.declarations import MongoDeclarations
 from outbox_core.subscriptions.versions import reporting, versions_of
 from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.saving import readable
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import ENTRIES
 from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
 from outbox_core.tasks.scan import TaskScan
@@ -25,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from outbox_core.engine.model.workers import Service, Worker
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.periodic.stored import Definition
 
 _UNFINISHED = (TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING)
@@ -45,7 +48,7 @@ class Problem(NamedTuple):
 class Services:
     """Compares the reports of workers. A deployment with one service needs no further read."""
 
-    def __init__(self, store: MongoStore, workers: Sequence[Worker], own: Service) -> None:
+    def __init__(self, store: Store, workers: Sequence[Worker], own: Service) -> None:
         self._store = store
         self._workers = workers
         self._live = [worker for worker in workers if worker.alive]
@@ -61,7 +64,7 @@ class Services:
     def has_calls_in(self, queue: str) -> bool:
         """Return whether a call is stored in a queue, and has yet to run there. It need not be due."""
         scan = TaskScan(now=self._store.maintenance.now(), states=(*_UNFINISHED, TaskState.SUSPENDED), queues=(queue,))
-        return bool(first_tasks(self._store.search, scan, 1))
+        return bool(first_tasks(self._store.part(MongoSearch), scan, 1))
 
     def problems(self) -> Iterator[Problem]:
         """Yield each kind of problem, even if it has no items. May raise TransientError."""
@@ -123,15 +126,15 @@ class Services:
 
     def _waits_for_any_service(self, name: str) -> bool:
         scan = TaskScan(now=self._store.maintenance.now(), states=_UNFINISHED, name=name, queues=("",))
-        senders = {call.default_queue for call in first_tasks(self._store.search, scan, _SAMPLE)}
+        senders = {call.default_queue for call in first_tasks(self._store.part(MongoSearch), scan, _SAMPLE)}
         return not all(service_has_task(self._workers, queue, name) for queue in senders)
 
     def _subscribed(self) -> set[str]:
-        ended = {sub_id for sub_id, one in self._store.declarations.all().items() if one.state not in IN_USE}
-        return set(self._store.declarations.targets()) - ended
+        ended = {sub_id for sub_id, one in self._store.part(MongoDeclarations).all().items() if one.state not in IN_USE}
+        return set(self._store.part(MongoDeclarations).targets()) - ended
 
     def _definitions(self, prefix: str) -> Iterator[Definition]:
-        for schedule in map(readable, self._store.task_schedules.page(prefix, "", MAX_ENTRIES)):
+        for schedule in map(readable, self._store.part(MongoTaskSchedules).page(prefix, "", MAX_ENTRIES)):
             if schedule and not schedule.ended_at:
                 yield schedule.definition
 
@@ -150,7 +153,7 @@ class Services:
 
     def _unserved_subscriptions(self) -> Problem:
         items = []
-        for sub_id, declaration in self._store.declarations.all().items():
+        for sub_id, declaration in self._store.part(MongoDeclarations).all().items():
             service = service_of_declaration(declaration, self._workers)
             if declaration.state not in IN_USE or not service.differs_from(self._own):
                 continue

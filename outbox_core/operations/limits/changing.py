@@ -12,17 +12,19 @@ from outbox_core.common.limits import duration_text
 from outbox_core.engine.limits.controls import Hold, Override
 from outbox_core.engine.limits.quotas import require_rate_for_burst
 from outbox_core.engine.model.effect import DEFAULT_TENANT
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.limits.describing import current_controls, debt_of, plain_key
 from outbox_core.operations.limits.reading import MAX_HELD, KnownLimits
+from outbox_core.operations.limits.store.changes import MongoLimitAdmin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.engine.model.operator_request import OperatorRequest
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.limits.targets import Part, Target
@@ -36,7 +38,7 @@ PAGE = 500
 class LimitChanges:
     """One request of an operator, for a part of the limit that each method names."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime, part: Part, request: OperatorRequest) -> None:
+    def __init__(self, store: Store, runtime: Runtime, part: Part, request: OperatorRequest) -> None:
         self._store = store
         self._runtime = runtime
         self._part = part
@@ -108,7 +110,7 @@ class LimitChanges:
             self._release(target, held, now)
         if has_debt:
             for keys in self._indebted(target, now):
-                self._store.limit_admin.forgive(keys)
+                self._store.part(MongoLimitAdmin).forgive(keys)
         self._wake(target)
         return is_changed
 
@@ -117,13 +119,13 @@ class LimitChanges:
         for start in range(0, len(held), PAGE):
             self._store.limiters.release(held[start : start + PAGE])
         has_more = bool(held) and not target.part.digest
-        while has_more and (page := self._store.limit_admin.held_below(target.limiter_key, now, PAGE)):
+        while has_more and (page := self._store.part(MongoLimitAdmin).held_below(target.limiter_key, now, PAGE)):
             self._store.limiters.release(page)
             has_more = len(page) == PAGE
 
     def _indebted(self, target: Target, now: datetime) -> Iterator[list[str]]:
         """Yield pages of the target's limiters whose debts have not been paid since they were stored."""
-        store = self._store.limit_admin
+        store = self._store.part(MongoLimitAdmin)
         after = ""
         while keys := store.indebted(target.limiter_key, after, PAGE):
             if unpaid := [key for key, limiter in store.limiters(keys, now).items() if debt_of(limiter)]:
@@ -151,7 +153,9 @@ class LimitChanges:
             if new == old and action == "set":
                 return False
             limiters.operate(target.limiter_key, *new, opened.transaction, part.key)
-            owner.audit.note(f"limit:{action}", target.quota.name, self._request, opened.transaction, **detail)
+            owner.part(MongoAuditLog).note(
+                f"limit:{action}", target.quota.name, self._request, opened.transaction, **detail
+            )
             return True
 
         return retry_transaction(owner, self._runtime, attempt)

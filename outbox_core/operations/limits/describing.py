@@ -14,6 +14,7 @@ from outbox_core.engine.limits.quotas import capacity_of, control_keys
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.limits.reading import MAX_HELD, KeyUse, KnownLimits, LimitSetting, LimitStatus, TaskUse
+from outbox_core.operations.limits.store.changes import MongoLimitAdmin
 from outbox_core.operations.limits.targets import Part, Target
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.controls import Controls
     from outbox_core.engine.limits.limiters import Limiter, QueueUse
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 PAGE = 100
@@ -34,13 +35,13 @@ _LEAST_COUNTED = 1_000
 """The busiest keys share MAX_COUNTED, but each is counted at least this far."""
 
 
-def describe_all(store: MongoStore, runtime: Runtime, part: Part) -> list[LimitStatus]:
+def describe_all(store: Store, runtime: Runtime, part: Part) -> list[LimitStatus]:
     """Implement `Outbox.limits`."""
     known = KnownLimits(store, runtime)
     return _Describer(store, known, part).describe(known.all(part))
 
 
-def describe_one(store: MongoStore, runtime: Runtime, name: str, part: Part, after: str) -> LimitStatus:
+def describe_one(store: Store, runtime: Runtime, name: str, part: Part, after: str) -> LimitStatus:
     """Implement `Outbox.limit`."""
     known = KnownLimits(store, runtime)
     target = known.find(name, part)
@@ -49,7 +50,7 @@ def describe_one(store: MongoStore, runtime: Runtime, name: str, part: Part, aft
     return _Describer(store, known, part).describe([target], after)[0]
 
 
-def describe_wait(store: MongoStore, runtime: Runtime, limit: LimitStatus) -> str:
+def describe_wait(store: Store, runtime: Runtime, limit: LimitStatus) -> str:
     """Return a limit's `waiting_for`, with the other limits of its waiting tasks for the same tenant."""
     if not limit.waiting:
         return ""
@@ -64,7 +65,7 @@ def describe_wait(store: MongoStore, runtime: Runtime, limit: LimitStatus) -> st
     return limit.waiting_for(_Describer(store, known, part).describe(others) if others else ())
 
 
-def current_controls(store: MongoStore, keys: Iterable[str], now: datetime) -> Controls:
+def current_controls(store: Store, keys: Iterable[str], now: datetime) -> Controls:
     """Read the overrides and the unfinished holds that apply to these limiters."""
     controls = store.limiters.controls_of({above for key in keys for above in control_keys(key)})
     return replace(controls, holds={key: hold for key, hold in controls.holds.items() if hold.until > now})
@@ -75,18 +76,18 @@ def debt_of(limiter: Limiter) -> float:
     return max(0.0, limiter.owed_now - capacity_of(limiter.rate, limiter.burst)) if limiter.rate else 0.0
 
 
-def plain_key(store: MongoStore, known: KnownLimits, target: Target) -> str | None:
+def plain_key(store: Store, known: KnownLimits, target: Target) -> str | None:
     """Return the text of a target's key. If only the digest was given, look for it in an override or a call."""
     quota, part = target
     if part.key is not None or not part.digest:
         return part.key
     if part.digest == Key.of(None).digest:
         return ""
-    if texts := store.limit_admin.key_texts([target.limiter_key]):
+    if texts := store.part(MongoLimitAdmin).key_texts([target.limiter_key]):
         return texts[target.limiter_key]
     names = known.names_under(quota)
-    queues = [queue for queue in store.limit_admin.queues() if StoredQueue.parse(queue).key in names]
-    key = charge_for(store.limit_admin.charges(queues, part.tenant_id, _entry_of(target)), quota.key).key
+    queues = [queue for queue in store.part(MongoLimitAdmin).queues() if StoredQueue.parse(queue).key in names]
+    key = charge_for(store.part(MongoLimitAdmin).charges(queues, part.tenant_id, _entry_of(target)), quota.key).key
     return key.text if key else None
 
 
@@ -112,9 +113,9 @@ class _Below(NamedTuple):
 class _Describer:
     """Describes the same part of several limits. What they all need is read together."""
 
-    def __init__(self, store: MongoStore, known: KnownLimits, part: Part) -> None:
+    def __init__(self, store: Store, known: KnownLimits, part: Part) -> None:
         self._store = store
-        self._admin = store.limit_admin
+        self._admin = store.part(MongoLimitAdmin)
         self._known = known
         self._part = part
         self._now = store.maintenance.now()

@@ -11,6 +11,7 @@ from outbox_core.engine.limits.claiming.rules import awaited_in
 from outbox_core.engine.limits.quotas import LASTING, SHARED, Quota, limit_of
 from outbox_core.engine.model.stored_queues import ENDPOINT, StoredQueue
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
+from outbox_core.operations.limits.store.changes import MongoLimitAdmin
 from outbox_core.operations.limits.targets import Part, Target
 from outbox_core.tasks.display import similar_names
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.controls import Controls, Override
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 MAX_HELD = 10_000
@@ -222,7 +223,7 @@ def shared_keys(name: str) -> tuple[str, str]:
 class KnownLimits:
     """The limits of a deployment, including those that only an override or a hold still names."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
+    def __init__(self, store: Store, runtime: Runtime) -> None:
         workers = store.workers.all()
         self._store = store
         self._tasks = {*runtime.tasks.keys(), *(name for worker in workers for name in worker.tasks)}
@@ -240,14 +241,14 @@ class KnownLimits:
         overrides = dict(self.polled.overrides)
         for quota in self._declared.values():
             if quota.is_divided:
-                page = self._store.limit_admin.overrides_below(quota.key, "", _CHECKED_OVERRIDES)
+                page = self._store.part(MongoLimitAdmin).overrides_below(quota.key, "", _CHECKED_OVERRIDES)
                 overrides |= {key: override for key, override in page.items() if override}
         return replace(self.polled, overrides=overrides)
 
     @cached_property
     def _controlled(self) -> dict[str, Quota]:
         """The limits that have an override or a hold, each divided like the smallest part that was found."""
-        divided = self._store.limit_admin.controlled(self._store.maintenance.estimated_now())
+        divided = self._store.part(MongoLimitAdmin).controlled(self._store.maintenance.estimated_now())
         keys = sorted([*self.polled.overrides, *self.polled.holds, *divided], key=len)
         return {limit_of(key): Part.of_limiter(key).dividing(Quota(limit_of(key))) for key in keys}
 
@@ -335,5 +336,5 @@ class KnownLimits:
         """Return the limiters with about the first `limit` holds of a target's tenants and keys."""
         if target.part.digest:
             return []
-        held = self._store.limit_admin.held_below(target.limiter_key, now, limit)
+        held = self._store.part(MongoLimitAdmin).held_below(target.limiter_key, now, limit)
         return sorted({*held, *filter(target.is_above, self.polled.holds)})

@@ -19,6 +19,7 @@ from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.engine.telemetry.meters import REST, Alarm, Count
 from outbox_core.errors import OutboxError
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 from outbox_core.operations.metrics.task_families import task_families
 from outbox_core.operations.overview import with_figure
 from outbox_core.operations.tasks.summary import task_metrics
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
     from prometheus_client.core import Metric
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.engine.telemetry.task_runs import Runs, Series, TaskMetrics
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.telemetry.metrics import Overview, RelayBacklog
@@ -268,7 +269,7 @@ def exported(outbox: OperatorMethods, top: int) -> Overview:
 
     def read_tasks() -> TaskMetrics:
         default_queue = only_default_queue(outbox.store.workers) if outbox.settings.uses_mongo else ""
-        return task_metrics(outbox.main_database.metrics, default_queue)
+        return task_metrics(outbox.stored_metrics, default_queue)
 
     def add_versions() -> TaskMetrics:
         found = exported_versions(outbox.store)
@@ -281,11 +282,11 @@ def exported(outbox: OperatorMethods, top: int) -> Overview:
     return with_figure(overview, "writes_refused", partial(_are_writes_refused, outbox.store, overview))
 
 
-def _are_writes_refused(store: MongoStore, overview: Overview) -> bool:
+def _are_writes_refused(store: Store, overview: Overview) -> bool:
     """A tick that is on time shows that workers can write, so a healthy deployment is not probed."""
     if overview.ticks_overdue.get("sweep", _TICK_LATE) < _TICK_LATE:
         return False
-    refusal = store.write_probe.refusal()
+    refusal = store.part(MongoWriteProbe).refusal()
     return refusal is not None and not refusal.is_for_this_user
 
 

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.operations.events.store.search import MongoEventSearch
+from outbox_core.operations.retention.store.runs import MongoRunRecords
 from outbox_core.tasks.registry import handlers_of
 
 if TYPE_CHECKING:
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.retention.run_records import StoredRun
 
@@ -36,12 +38,12 @@ _PAGE_GAP_S = 0.1
 """After an upgrade, months of records are due at once. Other work must not wait for them."""
 
 
-def review_runs(store: MongoStore, runtime: Runtime) -> float:
+def review_runs(store: Store, runtime: Runtime) -> float:
     """Review a page of run records, and return the seconds until the next, if there is one. Raises TransientError.
 
     Of the workers that have read the same page, only the one that changed most of it continues.
     """
-    records = store.maintenance.retention.runs
+    records = store.part(MongoRunRecords)
     now = store.maintenance.estimated_now()
     runs = records.to_review(_retentions(runtime), now, _PAGE)
     if not runs:
@@ -70,17 +72,17 @@ def _retentions(runtime: Runtime) -> dict[str, timedelta]:
     return of_tasks | dict.fromkeys(webhooks, DONE_TTL)
 
 
-def _stored_work(store: MongoStore, runs: Sequence[StoredRun]) -> dict[StoredRun, list[StoredEffect]]:
+def _stored_work(store: Store, runs: Sequence[StoredRun]) -> dict[StoredRun, list[StoredEffect]]:
     """Return each record's launch and task, and the copies that `outbox tasks again` has made of that task."""
     effect_ids = {run: (run.launch_id, task_key(run.tenant_id, run.task_id)) for run in runs}
-    found = store.events.tasks({effect_id for pair in effect_ids.values() for effect_id in pair})
+    found = store.part(MongoEventSearch).tasks({effect_id for pair in effect_ids.values() for effect_id in pair})
     stored = defaultdict(list, {effect.effect_id: [effect] for effect in found})
     event_ids = defaultdict(set)
     for run in runs:
         if run.task_id:
             event_ids[run.tenant_id].add(run.event_id)
     for tenant_id, of_tenant in event_ids.items():
-        for task in store.events.subscribed_tasks(tenant_id, of_tenant):
+        for task in store.part(MongoEventSearch).subscribed_tasks(tenant_id, of_tenant):
             stored[task_key(tenant_id, task.first_call.task_id)].append(task)
     return {run: stored[launch_id] + stored[call_key] for run, (launch_id, call_key) in effect_ids.items()}
 

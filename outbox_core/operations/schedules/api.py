@@ -9,8 +9,10 @@ from uuid import NAMESPACE_OID, uuid5
 from outbox_core.common.ids import Id, as_id, is_id, require_id
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.operator_request import operator_request
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import ContentionError, InvalidInputError, ScheduleNotFoundError
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -100,7 +102,7 @@ class ScheduleOperatorMethods(Wiring):
         owner = store.tenant(found["tenant"] if is_id(found.get("tenant")) else DEFAULT_TENANT)
 
         def attempt(opened: OutboxTransaction) -> bool:
-            read = store.task_schedules.get(found["_id"], opened.transaction)
+            read = store.part(MongoTaskSchedules).get(found["_id"], opened.transaction)
             if read is None or read.get("ended_at"):
                 raise ScheduleNotFoundError(f"schedule {name!r:.200} has been removed")
             try:
@@ -112,7 +114,7 @@ class ScheduleOperatorMethods(Wiring):
                 return False
             if not write(store, self.runtime, read, new, opened.transaction):
                 raise ContentionError("the schedule has changed since it was read")
-            owner.audit.note(f"schedule:{action}", old.definition.name, request, opened.transaction)
+            owner.part(MongoAuditLog).note(f"schedule:{action}", old.definition.name, request, opened.transaction)
             return True
 
         return retry_transaction(owner, self.runtime, attempt)

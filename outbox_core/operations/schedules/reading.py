@@ -13,11 +13,14 @@ from outbox_core.common.redaction import redact_text
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 from outbox_core.operations.health.write_refusals import advice_on_workers
 from outbox_core.operations.tasks.model import message_arguments_text
 from outbox_core.tasks.display import one_line
+from outbox_core.tasks.parameters import KnownParameters
 from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.saving import readable
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import ENTRIES, MAX_RECENT, Outcome, StoredSchedule
 from outbox_core.tasks.states import TaskState, task_state
 from outbox_core.telemetry.metrics import ScheduleHealth
@@ -27,7 +30,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.periodic.stored import Record
 
     Document = Mapping[str, Any]
@@ -97,22 +100,24 @@ class TaskSchedule:
         return f"up to {self.catch_up} missed occurrences run"
 
 
-def list_schedules(store: MongoStore, tenant_id: str | None, after: str, limit: int) -> list[TaskSchedule]:
+def list_schedules(store: Store, tenant_id: str | None, after: str, limit: int) -> list[TaskSchedule]:
     """Return the entries and then the other schedules, by id."""
-    found = list(store.task_schedules.page(join_key(ENTRIES, ""), after, limit, tenant_id))
+    found = list(store.part(MongoTaskSchedules).page(join_key(ENTRIES, ""), after, limit, tenant_id))
     if len(found) < limit:
         prefix = join_key(TASKS, tenant_id, "") if tenant_id else join_key(TASKS, "")
-        found += store.task_schedules.page(prefix, after, limit - len(found))
+        found += store.part(MongoTaskSchedules).page(prefix, after, limit - len(found))
     return describe(store, found)
 
 
-def find_schedule(store: MongoStore, name: object, tenant_id: str | None) -> Document:
+def find_schedule(store: Store, name: object, tenant_id: str | None) -> Document:
     """Return the schedule with this name or id. Raises ScheduleNotFoundError, or InvalidInputError for several."""
     if not isinstance(name, str) or not name:
         raise InvalidInputError("give a schedule's name")
-    if name.startswith((join_key(ENTRIES, ""), join_key(TASKS, ""))) and (by_id := store.task_schedules.get(name)):
+    if name.startswith((join_key(ENTRIES, ""), join_key(TASKS, ""))) and (
+        by_id := store.part(MongoTaskSchedules).get(name)
+    ):
         return by_id
-    found = store.task_schedules.named(name, tenant_id, 5)
+    found = store.part(MongoTaskSchedules).named(name, tenant_id, 5)
     found = [one for one in found if not one.get("ended_at")] or found
     if not found:
         where = f" in tenant {tenant_id}" if tenant_id else ""
@@ -123,16 +128,16 @@ def find_schedule(store: MongoStore, name: object, tenant_id: str | None) -> Doc
     return found[0]
 
 
-def describe(store: MongoStore, documents: Sequence[Document]) -> list[TaskSchedule]:
+def describe(store: Store, documents: Sequence[Document]) -> list[TaskSchedule]:
     """Describe schedules, with one read of their tasks."""
     now = store.maintenance.now()
     schedules = filter(None, map(readable, documents))
     ids = {task_key(one.definition.tenant, record.task_id) for one in schedules for record in one.recent}
-    tasks = store.task_schedules.outcomes(ids)
+    tasks = store.part(MongoTaskSchedules).outcomes(ids)
     return [_describe(store, document, tasks, now) for document in documents]
 
 
-def _describe(store: MongoStore, document: Document, tasks: Mapping[str, StoredEffect], now: datetime) -> TaskSchedule:
+def _describe(store: Store, document: Document, tasks: Mapping[str, StoredEffect], now: datetime) -> TaskSchedule:
     identity: dict[str, Any] = {
         "schedule_id": str(document["_id"]),
         "name": one_line(stored_text(document, "name")),
@@ -158,7 +163,7 @@ def _describe(store: MongoStore, document: Document, tasks: Mapping[str, StoredE
         state=state,
         note=one_line(redact_text(note)),
         task=call.bot_id,
-        arguments=one_line(message_arguments_text(store.parameters.in_message(call.bot_id, call.message))),
+        arguments=one_line(message_arguments_text(store.part(KnownParameters).in_message(call.bot_id, call.message))),
         when=when,
         catch_up=definition.catch_up,
         next_times=next_times,
@@ -184,7 +189,7 @@ def _occurrence(record: Record, task: StoredEffect | None, now: datetime) -> Occ
     return Occurrence(**record._asdict(), state=str(state), error_class=error_class)
 
 
-def _state(store: MongoStore, schedule: StoredSchedule, error: str, now: datetime) -> tuple[str, str] | None:
+def _state(store: Store, schedule: StoredSchedule, error: str, now: datetime) -> tuple[str, str] | None:
     if schedule.ended_at:
         return "ended", "no worker has this entry any more"
     if schedule.paused:
@@ -194,7 +199,7 @@ def _state(store: MongoStore, schedule: StoredSchedule, error: str, now: datetim
     if schedule.fire_at and now - schedule.fire_at > OVERDUE_AFTER:
         needed = "that has this entry and periodic=True" if schedule.definition.app else "of this release"
         problem = "its call has not been stored"
-        return "overdue", advice_on_workers(store.write_probe, f"start a worker {needed}", problem=problem)
+        return "overdue", advice_on_workers(store.part(MongoWriteProbe), f"start a worker {needed}", problem=problem)
     return None
 
 
@@ -209,13 +214,13 @@ def _results_state(occurrences: Sequence[Occurrence], blocked: int) -> tuple[str
     return "active", ""
 
 
-def failing_schedules(store: MongoStore) -> list[TaskSchedule]:
+def failing_schedules(store: Store) -> list[TaskSchedule]:
     """Return up to 500 schedules that are failing or broken."""
-    marked = store.task_schedules.marked_as_failed(_MAX_FAILING)
+    marked = store.part(MongoTaskSchedules).marked_as_failed(_MAX_FAILING)
     return [one for one in describe(store, marked) if one.state in {"failing", "broken"}] if marked else []
 
 
-def schedule_health(store: MongoStore, now: datetime) -> ScheduleHealth:
+def schedule_health(store: Store, now: datetime) -> ScheduleHealth:
     """Return the metrics of schedules."""
-    earliest = min(store.task_schedules.earliest().values(), default=now)
+    earliest = min(store.part(MongoTaskSchedules).earliest().values(), default=now)
     return ScheduleHealth(overdue=max(now - earliest, timedelta(0)), failing=len(failing_schedules(store)))

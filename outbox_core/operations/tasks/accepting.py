@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 _PATIENCE_S = 10
@@ -35,7 +35,7 @@ def _wait_of(row: StoredEffect) -> str:
 class Accepter:
     """One command. A task that has not started is only made due."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime, request: OperatorRequest) -> None:
+    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest) -> None:
         self._store = store
         self._runtime = runtime
         self._request = request

@@ -22,6 +22,7 @@ from outbox_core.engine.model.dead_letters import AUDIT_CALLED_AGAIN, SettleRepo
 from outbox_core.engine.model.flow import BACKFILL_POSITIONS
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.matches import call_id_of, launch_id_of
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import with_retries
@@ -34,10 +35,9 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.tasks.scan import TaskScan
 
 _CALLS_PER_TRANSACTION = 25
@@ -77,9 +77,7 @@ def _in_order(tasks: Iterable[_Selected]) -> list[_Selected]:
 class Repeater:
     """One command. `new_id` replaces the computed id of the copy, if a single task is selected."""
 
-    def __init__(
-        self, store: MongoStore, runtime: Runtime, request: OperatorRequest, new_id: str | None = None
-    ) -> None:
+    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest, new_id: str | None = None) -> None:
         self._store = store
         self._runtime = runtime
         self._request = request
@@ -127,7 +125,7 @@ class Repeater:
             report += self._store_copies(self._store.tenant(tenant_id), of_tenant)
         return report
 
-    def _store_copies(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
+    def _store_copies(self, tenant: Tenant, rows: Sequence[StoredEffect]) -> SettleReport:
         calls = [copy_of_call(row, self._copy_id(row)) for row in rows]
 
         def write(opened: OutboxTransaction) -> int:
@@ -135,7 +133,7 @@ class Repeater:
             for row, call in zip(rows, calls, strict=True):
                 if call.task_id not in duplicates:
                     request = replace(self._request, operation=call.task_id)
-                    tenant.audit.note(
+                    tenant.part(MongoAuditLog).note(
                         AUDIT_CALLED_AGAIN, row.effect_id, request, opened.transaction, new_id=call.task_id
                     )
             return len(calls) - len(duplicates)
@@ -164,9 +162,7 @@ def _first_id(task: StoredEffect) -> str:
     return task_id
 
 
-def retention_warnings(
-    store: MongoStore, runtime: Runtime, scan: TaskScan, default_retention: timedelta
-) -> tuple[str, ...]:
+def retention_warnings(store: Store, runtime: Runtime, scan: TaskScan, default_retention: timedelta) -> tuple[str, ...]:
     """Return a warning if the scan's range begins before the oldest succeeded tasks that are kept."""
     if scan.since is None:
         return ()
@@ -190,7 +186,7 @@ def retention_warnings(
     return (f"{left_out}; to repeat all of a subscriber's events, use `{' '.join(words)}`",)
 
 
-def _retentions(store: MongoStore, runtime: Runtime, scan: TaskScan) -> dict[str, timedelta]:
+def _retentions(store: Store, runtime: Runtime, scan: TaskScan) -> dict[str, timedelta]:
     """Return the shortest retention of each task that the scan may select. Workers' reports override this process."""
     reported: dict[str, timedelta] = {}
     with suppress(AccessDeniedError):
@@ -205,14 +201,16 @@ def _retentions(store: MongoStore, runtime: Runtime, scan: TaskScan) -> dict[str
     return {name: keep for name, keep in known.items() if name in names}
 
 
-def with_copies(tenant: TenantStore, effect_ids: Iterable[str]) -> set[str]:
+def with_copies(tenant: Tenant, effect_ids: Iterable[str]) -> set[str]:
     """Return these effect ids, and those of the copies that the audit log has recorded."""
     found: set[str] = set()
     level = set(effect_ids)
     while level:
         found |= level
-        copied = tenant.audit.subjects([AUDIT_CALLED_AGAIN], level)
-        records = [record for one in copied for record in tenant.audit.rows(code=AUDIT_CALLED_AGAIN, subject=one)]
+        copied = tenant.part(MongoAuditLog).subjects([AUDIT_CALLED_AGAIN], level)
+        records = [
+            record for one in copied for record in tenant.part(MongoAuditLog).rows(code=AUDIT_CALLED_AGAIN, subject=one)
+        ]
         new_ids = [str(record.detail["new_id"]) for record in records if "new_id" in record.detail]
         level = {task_key(tenant.tenant_id, new_id) for new_id in new_ids} - found
     return found

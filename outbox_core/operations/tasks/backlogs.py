@@ -6,11 +6,12 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import ALL_TENANTS
+from outbox_core.operations.tasks.store.search import MongoSearch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.tasks.scan import CountsBySubscription
 
@@ -40,7 +41,7 @@ class Backlog(NamedTuple):
     """Its dead letters."""
 
 
-def backlogs_of(store: MongoStore, subscriptions: Iterable[Subscription]) -> dict[tuple[str, str], Backlog]:
+def backlogs_of(store: Store, subscriptions: Iterable[Subscription]) -> dict[tuple[str, str], Backlog]:
     """Return the backlogs by tenant and subscription id. That of a declared subscription covers all tenants."""
     by_target = defaultdict(list)
     for subscription in subscriptions:
@@ -49,8 +50,8 @@ def backlogs_of(store: MongoStore, subscriptions: Iterable[Subscription]) -> dic
     for name, of_target in by_target.items():
         tenants = {subscription.tenant_id for subscription in of_target}
         tenant_ids = None if ALL_TENANTS in tenants else sorted(tenants)
-        waiting = store.search.count_by_subscription(name, tenant_ids, failed=False)
-        failed = store.search.count_by_subscription(name, tenant_ids, failed=True)
+        waiting = store.part(MongoSearch).count_by_subscription(name, tenant_ids, failed=False)
+        failed = store.part(MongoSearch).count_by_subscription(name, tenant_ids, failed=True)
         for one in of_target:
             backlogs[one.tenant_id, one.sub_id] = Backlog(_amount(waiting, one), _amount(failed, one))
     return backlogs

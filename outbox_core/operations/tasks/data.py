@@ -13,6 +13,7 @@ from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored_queues import is_queue_name
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.workflows.ending import ending_relatives
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
 from outbox_core.engine.workflows.store.undo_data import UNDONE_RENEWAL, uncalled_undos
@@ -20,9 +21,12 @@ from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
+from outbox_core.operations.retention.store.events import MongoRetention
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.tasks.narrowing import first_tasks
+from outbox_core.operations.tasks.store.moving import MongoTenantTasks
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import STORED_STATES, TaskState
 
@@ -32,10 +36,9 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.tasks.sql.receipts import Receipts
 
 
@@ -59,7 +62,7 @@ class DataChanger:
 
     def __init__(
         self,
-        store: MongoStore,
+        store: Store,
         runtime: Runtime,
         request: OperatorRequest,
         to: str | None,
@@ -81,25 +84,25 @@ class DataChanger:
         change = self._erase if self._to is None else self._move
         return sum((change(self._store.tenant(one), some) for one, some in by_tenant(rows).items()), SettleReport())
 
-    def _move(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
+    def _move(self, tenant: Tenant, rows: Sequence[StoredEffect]) -> SettleReport:
         def write(opened: OutboxTransaction) -> int:
-            tenant.audit.note("tasks:moved", self._to or "", self._request, opened.transaction)
-            return tenant.task_data.move(rows, self._to or "", opened.transaction)
+            tenant.part(MongoAuditLog).note("tasks:moved", self._to or "", self._request, opened.transaction)
+            return tenant.part(MongoTenantTasks).move(rows, self._to or "", opened.transaction)
 
         moved = retry_transaction(tenant, self._runtime, write)
         return SettleReport(settled=moved, taken=len(rows) - moved)
 
-    def erase_own_tasks(self, tenant: TenantStore) -> None:
+    def erase_own_tasks(self, tenant: Tenant) -> None:
         """Erase the copies in the outbox's own finished tasks, once for each tenant."""
         if tenant.tenant_id not in self._begun:
-            tenant.task_data.erase_own_tasks()
+            tenant.part(MongoTenantTasks).erase_own_tasks()
             self._begun.add(tenant.tenant_id)
 
-    def _erase(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
+    def _erase(self, tenant: Tenant, rows: Sequence[StoredEffect]) -> SettleReport:
         """Copies go first, because a repeated command finds only the tasks that have not been erased."""
         if self.results.has_unwritten(tenant.tenant_id):
             return SettleReport(failed=len(rows), failures={row.effect_id: UNWRITTEN for row in rows})
-        needed = tenant.task_data.not_erasable(rows)
+        needed = tenant.part(MongoTenantTasks).not_erasable(rows)
         refused = {row.effect_id: _UNDOING if row.undone_by else _NEEDED for row in rows if row.effect_id in needed}
         refused |= {row.effect_id: f"it {reason}" for row in rows if (reason := uncalled_undos(row))}
         report = SettleReport(failed=len(refused), failures=refused)
@@ -110,16 +113,16 @@ class DataChanger:
         self.erase_copies(ended)
         self.erase_own_tasks(tenant)
         if with_errors := [row.effect_id for row in rows if row.last_error]:
-            tenant.task_data.forget_failures(with_errors)
+            tenant.part(MongoTenantTasks).forget_failures(with_errors)
 
         def write(opened: OutboxTransaction) -> int:
-            erased = tenant.task_data.erase(ended, opened.transaction)
+            erased = tenant.part(MongoTenantTasks).erase(ended, opened.transaction)
             # A failed task is discarded. Its chords are deleted with it, so they need no report.
             failed = [row for row in erased if row.state == State.FAILED]
             calls = [call for row in failed for call in ending_relatives(self._runtime.entropy, row, row.queue)]
             if calls:
                 tenant.effects.enqueue(calls, opened.transaction)
-            tenant.audit.note(self._erasure_code, tenant.tenant_id, self._request, opened.transaction)
+            tenant.part(MongoAuditLog).note(self._erasure_code, tenant.tenant_id, self._request, opened.transaction)
             return len(erased)
 
         count = retry_transaction(tenant, self._runtime, write)
@@ -129,7 +132,7 @@ class DataChanger:
         """Remove what erased tasks may have left: their copies, and their output if release 0.6.0 has erased them."""
         self.erase_copies(tasks)
         for tenant_id, own in by_tenant(tasks).items():
-            self._store.tenant(tenant_id).task_data.erase_output(own)
+            self._store.tenant(tenant_id).part(MongoTenantTasks).erase_output(own)
 
     def erase_copies(self, work: Sequence[StoredEffect]) -> None:
         """Remove what ended work has outside MongoDB: its receipts, and its results in another backend."""
@@ -143,7 +146,7 @@ class DataChanger:
 class Retention:
     """A worker's part of retention. MongoDB expires most tasks by itself; these may still be needed."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime, keep_failed: timedelta | None) -> None:
+    def __init__(self, store: Store, runtime: Runtime, keep_failed: timedelta | None) -> None:
         self._store = store
         self._runtime = runtime
         self._keep_failed = keep_failed
@@ -187,7 +190,7 @@ class Retention:
         self._hourly_due_at = clock.monotonic() + SHORTEST_RETENTION.total_seconds()
         if self._store.maintenance.tick_due("undone", SHORTEST_RETENTION / 2):
             self._keep_undone(now)
-            self._store.maintenance.retention.remove_erased_progress()
+            self._store.part(MongoRetention).remove_erased_progress()
 
     def _keep_undone(self, now: datetime) -> None:
         """Keep the tasks whose undos take days or have failed. MongoDB expires any done task after DONE_TTL.
@@ -195,22 +198,22 @@ class Retention:
         With many undos, the search reads an index key for each unfinished call.
         """
         scan = TaskScan(now=now, states=_NOT_DONE, name=UNDO, called_before=now - UNDONE_RENEWAL)
-        while undos := first_tasks(self._store.search, scan, _SCANNED_ROWS):
+        while undos := first_tasks(self._store.part(MongoSearch), scan, _SCANNED_ROWS):
             for tenant_id, some in by_tenant(undos).items():
-                self._store.tenant(tenant_id).task_data.keep_undone(some, now)
+                self._store.tenant(tenant_id).part(MongoTenantTasks).keep_undone(some, now)
             scan = replace(scan, after=TaskPosition.of(undos[-1]))
 
     def _review_page(self, now: datetime, built_in: str = "") -> Sequence[StoredEffect]:
-        rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS, built_in)
+        rows = self._store.part(MongoRetention).to_review(now, _REVIEWED_ROWS, built_in)
         for tenant_id, some in by_tenant(rows).items():
             self._review(self._store.tenant(tenant_id), some, now)
         return rows
 
     def _review_chords(self, now: datetime) -> bool:
         """Review a page of the chords that hold tags, and return whether there were any."""
-        due = self._store.maintenance.retention.chords_to_review(now, _SCANNED_ROWS)
+        due = self._store.part(MongoRetention).chords_to_review(now, _SCANNED_ROWS)
         for tenant_id, chord_ids in due.items():
-            self._store.tenant(tenant_id).task_data.review_chords(chord_ids, now)
+            self._store.tenant(tenant_id).part(MongoTenantTasks).review_chords(chord_ids, now)
         return bool(due)
 
     def _keep(self, name: str) -> timedelta:
@@ -221,18 +224,20 @@ class Retention:
         kept_as = task.trace_entry(KEPT_AS)
         return self._keep(kept_as if self._runtime.tasks.get(kept_as) else task.name)
 
-    def _review(self, tenant: TenantStore, rows: Sequence[StoredEffect], now: datetime) -> None:
+    def _review(self, tenant: Tenant, rows: Sequence[StoredEffect], now: datetime) -> None:
         ended = {row.effect_id for row in rows if row.done_at and row.done_at + self._keep_of(row) <= now}
-        ended -= tenant.task_data.needed(rows, (*UNFINISHED, State.FAILED))
-        tenant.task_data.expire([row for row in rows if row.effect_id in ended])
-        tenant.task_data.review_again([row for row in rows if row.effect_id not in ended], now + SHORTEST_RETENTION)
+        ended -= tenant.part(MongoTenantTasks).needed(rows, (*UNFINISHED, State.FAILED))
+        tenant.part(MongoTenantTasks).expire([row for row in rows if row.effect_id in ended])
+        tenant.part(MongoTenantTasks).review_again(
+            [row for row in rows if row.effect_id not in ended], now + SHORTEST_RETENTION
+        )
 
     def _discard(self, now: datetime, until: datetime) -> None:
         scan = TaskScan(now=now, states=(TaskState.FAILED,), until=until, oldest_first=True, after=self._after)
-        rows = self._store.search.tasks(scan, _SCANNED_ROWS)
+        rows = self._store.part(MongoSearch).tasks(scan, _SCANNED_ROWS)
         request = operator_request("outbox", "older than OUTBOX_FAILED_RETENTION", self._runtime.entropy.token())
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
         for tenant_id, some in by_tenant(rows).items():
-            needed = self._store.tenant(tenant_id).task_data.needed(some, UNFINISHED)
+            needed = self._store.tenant(tenant_id).part(MongoTenantTasks).needed(some, UNFINISHED)
             changer.change([row for row in some if row.effect_id not in needed])
         self._after = TaskPosition.of(rows[-1]) if rows else None

@@ -17,6 +17,8 @@ from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import call_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 from outbox_core.operations.tasks.undos import UndoSummary, read_undos, shows_undos, undo_status
 from outbox_core.tasks.display import MAX_PAYLOAD_CHARS, hidden_in_task, hides_arguments, json_text
 from outbox_core.tasks.states import TaskState
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import ReplacedCall
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.operations.explain.model import EffectExplanation
     from outbox_core.operations.tasks.model import StoredTask
 
@@ -71,7 +73,7 @@ class TaskDetail:
 
 
 def task_detail(
-    store: MongoStore,
+    store: Store,
     limits: Limits,
     any_id: object,
     tenant_id: str | None,
@@ -82,13 +84,17 @@ def task_detail(
     context = ExplainContext(store.tenant(effect.tenant_id), limits, store.pauses.all(), store)
     context.own_quotas = own_quotas or {}
     if effect.state == State.CLAIMED:
-        effect = effect.with_started(store.search.started(context.now))
+        effect = effect.with_started(store.part(MongoSearch).started(context.now))
     progress = progress_of(store, [effect]).get(effect.effect_id, "")
     effect, earlier = with_latest_steps(store, effect)
     explanation = explain_stored(context, effect.effect_id, effect, data=True, earlier=earlier)
     task = stored_task(effect, context.now, progress, context.only_default_queue)
     arguments, indented = argument_texts(effect)
-    undos = read_undos(store.workflows, effect.tenant_id, effect.task_id, context.now) if shows_undos(effect) else ()
+    undos = (
+        read_undos(store.part(MongoWorkflows), effect.tenant_id, effect.task_id, context.now)
+        if shows_undos(effect)
+        else ()
+    )
     return TaskDetail(
         task=task,
         now=context.now,

@@ -15,6 +15,7 @@ from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import waiting_step
 from outbox_core.tasks.states import task_state
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 _MOVED_ON = "it has run since it was selected, and may be in another wait; look at it again"
@@ -32,7 +33,7 @@ _MOVED_ON = "it has run since it was selected, and may be in another wait; look 
 class WaitEnder:
     """Ends the waits that began before `as_of`. With `dry_run`, it only counts them."""
 
-    store: MongoStore
+    store: Store
     runtime: Runtime
     request: OperatorRequest
     as_of: datetime
@@ -65,7 +66,7 @@ class WaitEnder:
         if self.dry_run:
             return ""
         tenant = self.store.tenant(task.tenant_id)
-        end = tenant.effects.end_wait
+        end = tenant.part(MongoAdministeredEffects).end_wait
         if not retry_transaction(tenant, self.runtime, lambda tx: end(tx.transaction, task, position, self.request)):
             return _MOVED_ON
         hint_queue(self.runtime.hints, task.tenant_id, str(task.queue))

@@ -11,13 +11,14 @@ from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import stored_task
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.scan import LATEST_ERRORS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.tasks.scan import ErrorCount, TaskScan
 
@@ -73,10 +74,10 @@ class ErrorGroups:
     now: datetime
 
 
-def error_groups(store: MongoStore, scan: TaskScan, limit: int) -> ErrorGroups:
+def error_groups(store: Store, scan: TaskScan, limit: int) -> ErrorGroups:
     """Count the tasks of a scan by cause, and read an example of each."""
     by_cause: dict[tuple[str, str, str], list[ErrorCount]] = defaultdict(list)
-    for count in store.search.count_errors(scan) if scan.states else ():
+    for count in store.part(MongoSearch).count_errors(scan) if scan.states else ():
         by_cause[count.name, count.error, count.error_at].append(count)
     causes = sorted(by_cause, key=lambda cause: (-sum(count.tasks for count in by_cause[cause]), cause))[:limit]
     examples = {
@@ -96,14 +97,14 @@ def error_groups(store: MongoStore, scan: TaskScan, limit: int) -> ErrorGroups:
     return ErrorGroups(groups, len(by_cause) - len(groups), scan.now)
 
 
-def _different_messages(store: MongoStore, counts: Sequence[ErrorCount]) -> dict[str, int]:
+def _different_messages(store: Store, counts: Sequence[ErrorCount]) -> dict[str, int]:
     """Return the number of tasks with each of the messages to show, by the effect id of the latest one.
 
     Messages that differ only in ids or numbers come last, so that they cannot hide one with other words.
     """
     by_message: dict[str, list[str]] = defaultdict(list)
     latest = [one for count in sorted(counts, key=lambda count: count.last_at, reverse=True) for one in count.latest]
-    for effect_id, message in store.search.last_errors(latest[:LATEST_ERRORS]):
+    for effect_id, message in store.part(MongoSearch).last_errors(latest[:LATEST_ERRORS]):
         by_message[message].append(effect_id)
     wordings: Counter[str] = Counter()
     ranks = {}

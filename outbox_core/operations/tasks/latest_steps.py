@@ -18,7 +18,7 @@ from outbox_core.tasks.display import hidden_in_step, hidden_in_task
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 SHOWN_STEPS = 2_000
 
@@ -33,7 +33,7 @@ _searched: dict[str, _Searched] = {}
 """A page of steps never changes, and Flower reads an unfinished task again every few seconds."""
 
 
-def with_latest_steps(store: MongoStore, task: StoredEffect) -> tuple[StoredEffect, EarlierSteps]:
+def with_latest_steps(store: Store, task: StoredEffect) -> tuple[StoredEffect, EarlierSteps]:
     """Return a task with its last SHOWN_STEPS steps, even if they are in pages, and what is known of the others."""
     own = [int(position) for position in task.steps if position.isdecimal()]
     ranges = [one for step in task.steps.values() for one in step.pages]
@@ -46,13 +46,13 @@ def with_latest_steps(store: MongoStore, task: StoredEffect) -> tuple[StoredEffe
     return with_all_steps(store, listing_pages_from(task, start)), earlier
 
 
-def secrets_of(store: MongoStore, task: StoredEffect) -> list[str]:
+def secrets_of(store: Store, task: StoredEffect) -> list[str]:
     """Return the values of a task's secret arguments and steps, including the steps in pages."""
     paged = (page.secrets for page in _searched_pages(store, task).values())
     return list(dict.fromkeys(chain(hidden_in_task(task), *paged)))
 
 
-def with_all_calls(store: MongoStore, task: StoredEffect) -> StoredEffect:
+def with_all_calls(store: Store, task: StoredEffect) -> StoredEffect:
     """Return a task with at least its steps of `step.call`, and with all of its steps unless it `is_long`."""
     if is_long(task):
         others = {page_id for page_id, page in _searched_pages(store, task).items() if not page.may_have_call}
@@ -65,7 +65,7 @@ def is_long(task: StoredEffect) -> bool:
     return any(position.isdecimal() and int(position) >= SHOWN_STEPS for position in task.steps)
 
 
-def _searched_pages(store: MongoStore, task: StoredEffect) -> dict[str, _Searched]:
+def _searched_pages(store: Store, task: StoredEffect) -> dict[str, _Searched]:
     tenant_id = split_key(task.effect_id)[0]
     pages = {one.page_id: _searched.get(one.page_id) for step in task.steps.values() for one in step.pages}
     if (unread := [page_id for page_id, found in pages.items() if found is None]) and is_id(tenant_id):

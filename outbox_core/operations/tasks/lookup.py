@@ -11,17 +11,20 @@ from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.sql.merged import followed
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 _MAX_TENANTS_NAMED = 5
 
 
-def find_task(store: MongoStore, any_id: object, tenant_id: str | None) -> StoredEffect:
+def find_task(store: Store, any_id: object, tenant_id: str | None) -> StoredEffect:
     """Return the effect with this task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
     parts = split_key(any_id) if isinstance(any_id, str) and is_text(any_id) else ()
     match parts:
@@ -32,32 +35,41 @@ def find_task(store: MongoStore, any_id: object, tenant_id: str | None) -> Store
                 raise _not_found(task_id, tenant_id)
             return _find_in(store, task_id, owner)
         case [owner, kind, _, *_] if kind != TASKS and is_id(owner):
-            return recognized(store, StoredEffect(store.tenant(tenant_id or owner).effects.get(str(any_id))))
+            return recognized(
+                store, StoredEffect(store.tenant(tenant_id or owner).part(MongoAdministeredEffects).get(str(any_id)))
+            )
         case _:
             raise InvalidInputError(f"{any_id!r:.80} is not a task id")
 
 
-def recognized(store: MongoStore, effect: StoredEffect) -> StoredEffect:
+def recognized(store: Store, effect: StoredEffect) -> StoredEffect:
     """Return an effect as a match if it is the launch of a task."""
     if effect.kind != LAUNCH or effect.is_match:
         return effect
-    return effect.with_subscribed(store.search.subscribed_tasks())
+    return effect.with_subscribed(store.part(MongoSearch).subscribed_tasks())
 
 
-def _find_in(store: MongoStore, task_id: str, tenant_id: str | None) -> StoredEffect:
+def _find_in(store: Store, task_id: str, tenant_id: str | None) -> StoredEffect:
     """Return the task with an id, or the one into which that call was merged, in one tenant or in any."""
-    found = store.results.tasks([task_id], tenant_id)
-    if not found and (merged := followed(store.results, task_id, tenant_id)):
-        found = store.results.tasks([merged.task_id], merged.tenant_id)
-    if not found and (matches := store.search.matches([task_id], tenant_id)):
+    found = store.part(MongoResults).tasks([task_id], tenant_id)
+    if not found and (merged := followed(store.part(MongoResults), task_id, tenant_id)):
+        found = store.part(MongoResults).tasks([merged.task_id], merged.tenant_id)
+    if not found and (matches := store.part(MongoSearch).matches([task_id], tenant_id)):
         # A match may have made its call since the first read.
-        found = [match for match in matches if not match.has_made_call] or store.results.tasks([task_id], tenant_id)
+        found = [match for match in matches if not match.has_made_call] or store.part(MongoResults).tasks(
+            [task_id], tenant_id
+        )
     found = [task for task in found if is_id(task.tenant_id)]
     if len(found) > 1:
         tenants = ", ".join(sorted(task.tenant_id for task in found)[:_MAX_TENANTS_NAMED])
         raise InvalidInputError(f"{len(found)} tenants have a task {task_id!r}; name the tenant, such as {tenants}")
     for task in found:  # That read has only the fields of a result.
-        if whole := store.tenant(task.tenant_id).effects.stored([task.effect_id]).get(task.effect_id):
+        if (
+            whole := store.tenant(task.tenant_id)
+            .part(MongoAdministeredEffects)
+            .stored([task.effect_id])
+            .get(task.effect_id)
+        ):
             return recognized(store, whole)
     raise _not_found(task_id, tenant_id)
 
@@ -70,14 +82,16 @@ def _not_found(task_id: str, tenant_id: str | None) -> EffectNotFoundError:
     )
 
 
-def rows_by_id(store: MongoStore, effect_ids: Iterable[str]) -> list[StoredEffect]:
+def rows_by_id(store: Store, effect_ids: Iterable[str]) -> list[StoredEffect]:
     """Return the stored effects with these ids, with one read for each tenant."""
     groups = groupby(sorted(effect_ids), lambda one: split_key(one)[0])
-    found = (store.tenant(tenant).effects.stored(list(ids)) for tenant, ids in groups if is_id(tenant))
+    found = (
+        store.tenant(tenant).part(MongoAdministeredEffects).stored(list(ids)) for tenant, ids in groups if is_id(tenant)
+    )
     return [row for rows in found for row in rows.values()]
 
 
-def with_all_steps(store: MongoStore, task: StoredEffect) -> StoredEffect:
+def with_all_steps(store: Store, task: StoredEffect) -> StoredEffect:
     """Return a task of any tenant with the steps that it has moved to pages."""
     tenant_id = split_key(task.effect_id)[0]
     return with_paged_steps(store.tenant(tenant_id), task) if is_id(tenant_id) else task

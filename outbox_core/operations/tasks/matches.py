@@ -11,15 +11,16 @@ from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.subscriptions.bots import event_argument
+from outbox_core.subscriptions.store.group import MongoGroup
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 
-def with_arguments(store: MongoStore, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
+def with_arguments(store: Store, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
     """Give the matches among these effects their arguments, with one read of their events and subscriptions."""
     matches = [row for row in rows if row.is_match and not row.has_message and is_id(row.tenant_id)]
     if not matches:
@@ -29,7 +30,7 @@ def with_arguments(store: MongoStore, rows: Sequence[StoredEffect]) -> list[Stor
     for match in matches:
         event_ids[match.tenant_id].add(match.event_id)
         sub_ids[match.tenant_id].add(match.sub_id)
-    stored = store.group(list(event_ids)).launches(event_ids, sub_ids)
+    stored = store.group(list(event_ids)).part(MongoGroup).launches(event_ids, sub_ids)
     completed = {}
     for match in matches:
         of_tenant = stored[match.tenant_id]
@@ -47,7 +48,7 @@ def _keywords(subscription: Subscription | str | None, event: Event) -> dict[str
     return {subscription.args_var or "event": event_argument(event), **subscription.vars}
 
 
-def with_calls(store: MongoStore, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
+def with_calls(store: Store, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
     """Replace each match that has made its call by that task, if it is stored."""
     call_keys = {row.effect_id: row.call_key for row in rows if row.has_made_call}
     calls = {call.effect_id: call for call in rows_by_id(store, call_keys.values())}

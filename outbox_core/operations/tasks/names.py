@@ -11,14 +11,19 @@ from outbox_core.common.ids import ALL_TENANTS, is_built_in, task_bot_id
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.engine.pauses.scopes import PauseKind
+from outbox_core.events.store.log import MongoEventLog
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskScan
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
     from outbox_core.engine.pauses.scopes import Scope
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 _BUDGET = 800
 """Index keys to count. The names are found without counting their backlogs."""
@@ -27,14 +32,14 @@ _MAX_TENANTS = 2_000
 _MAX_LISTED = 8
 
 
-def task_names(store: MongoStore) -> list[str]:
+def task_names(store: Store) -> list[str]:
     """Return the names of the application's tasks that workers know, or that are unfinished or failed."""
     known = {name for worker in store.workers.all() for name in worker.tasks}
-    stored = {one.name for one in store.metrics.task_counts(None, _BUDGET).counts}
+    stored = {one.name for one in store.part(MongoMetricsStore).task_counts(None, _BUDGET).counts}
     return sorted(name for name in known | stored if not is_built_in(name))
 
 
-def unknown_name(store: MongoStore, name: str, others: Iterable[str] = ()) -> str:
+def unknown_name(store: Store, name: str, others: Iterable[str] = ()) -> str:
     """Say that no task has this name, or return "" if one has. `others` are further names that count as known."""
     tasks = task_names(store)
     names = {*tasks, *(other for other in others if not is_built_in(other))}
@@ -44,42 +49,46 @@ def unknown_name(store: MongoStore, name: str, others: Iterable[str] = ()) -> st
     return f"no {'bot or ' if names - set(tasks) else ''}durable task named {name!r} is known{advice}"
 
 
-def unknown_queue(store: MongoStore, queue: str) -> str:
+def unknown_queue(store: Store, queue: str) -> str:
     """Say that no worker or unfinished task has this queue, or return ""."""
     workers = store.workers.all()
-    counts = store.metrics.task_counts(None, _BUDGET, all_work=True).counts
+    counts = store.part(MongoMetricsStore).task_counts(None, _BUDGET, all_work=True).counts
     stored = {StoredQueue.parse(one.queue).name for one in counts}
     reported = {name for worker in workers for name in (worker.default_queue, *worker.queues)}
     queues = {*(reported or [only_default_queue(store.workers)]), *stored} - {""}
     return "" if queue in queues | {""} else f"no queue named {queue!r} is known{_near(queue, queues)}"
 
 
-def unknown_tenant(store: MongoStore, tenant_id: str) -> str:
+def unknown_tenant(store: Store, tenant_id: str) -> str:
     """Say that a tenant has nothing stored, or return ""."""
     tenant = store.tenant(tenant_id)
-    if tenant.log.head().last_seq or tenant.subscriptions.all(lambda _: None) or tenant.effects.list(limit=1):
+    if (
+        tenant.part(MongoEventLog).head().last_seq
+        or tenant.part(MongoSubscriptions).all(lambda _: None)
+        or tenant.part(MongoAdministeredEffects).list(limit=1)
+    ):
         return ""
     tenants = store.maintenance.tenants("", _MAX_TENANTS)
     return f"tenant {tenant_id} has nothing stored{_suggestion(get_close_matches(tenant_id, tenants))}"
 
 
-def unknown_error(store: MongoStore, error: str | None, error_at: str | None) -> str:
+def unknown_error(store: Store, error: str | None, error_at: str | None) -> str:
     """Say that no failed or retrying task has this exception class or this place, or return ""."""
     scan = TaskScan(now=store.maintenance.now(), states=WITH_ERRORS, kinds=KINDS["all"])
-    errors = store.search.error_classes(scan)
+    errors = store.part(MongoSearch).error_classes(scan)
     if error is not None and error not in errors:
         return f"no failed or retrying task has the error {error!r}{_near(error, errors)}"
     if error_at is None:
         return ""
-    places = {count.error_at for count in store.search.count_errors(replace(scan, error=error))}
+    places = {count.error_at for count in store.part(MongoSearch).count_errors(replace(scan, error=error))}
     if error_at not in places:
         return f"no such task has failed at {error_at!r}{_near(error_at, places)}"
     return ""
 
 
-def unknown_terms(store: MongoStore, terms: Mapping[str, Any]) -> list[str]:
+def unknown_terms(store: Store, terms: Mapping[str, Any]) -> list[str]:
     """Return a sentence for each term of a filter that matches nothing known."""
-    checks: dict[str, Callable[[MongoStore, str], str]] = {
+    checks: dict[str, Callable[[Store, str], str]] = {
         "name": unknown_name,
         "queue": unknown_queue,
         "tenant": unknown_tenant,
@@ -90,7 +99,7 @@ def unknown_terms(store: MongoStore, terms: Mapping[str, Any]) -> list[str]:
     return list(filter(None, problems))
 
 
-def unknown_scope(store: MongoStore, scope: Scope, bots: Iterable[str] = ()) -> str:
+def unknown_scope(store: Store, scope: Scope, bots: Iterable[str] = ()) -> str:
     """Say why a pause would hold nothing that is known, or return "". `bots` are further names that count as known."""
     problems = [] if scope.tenant_id in {"", ALL_TENANTS} else [unknown_tenant(store, scope.tenant_id)]
     if scope.kind is PauseKind.BOT:

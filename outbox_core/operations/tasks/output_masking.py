@@ -11,9 +11,10 @@ from outbox_core.common.redaction import redact, redact_value, without_values
 from outbox_core.operations.tasks.latest_steps import secrets_of
 from outbox_core.operations.tasks.split_secrets import MaskedText
 from outbox_core.tasks.display import hides_arguments, json_text
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.output.model import OutputItem
 
 CONTEXT_ITEMS = 100
@@ -27,7 +28,7 @@ class OutputMask:
     with `text`.
     """
 
-    def __init__(self, store: MongoStore, task_id: str, tenant_id: str) -> None:
+    def __init__(self, store: Store, task_id: str, tenant_id: str) -> None:
         self._store = store
         self._task_id = task_id
         self._tenant_id = tenant_id
@@ -86,7 +87,7 @@ class OutputMask:
     def _read_secrets(self, writer_id: str) -> list[str] | None:
         """Return the secret values, longest first, or None if everything is to be hidden."""
         effect_ids = [task_key(self._tenant_id, task_id) for task_id in {self._task_id, writer_id}]
-        tasks = self._store.tenant(self._tenant_id).effects.stored(effect_ids).values()
+        tasks = self._store.tenant(self._tenant_id).part(MongoAdministeredEffects).stored(effect_ids).values()
         if any(map(hides_arguments, tasks)):
             return None
         return sorted(

@@ -14,15 +14,17 @@ from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.operations.tasks.latest_steps import secrets_of
 from outbox_core.operations.tasks.lookup import find_task
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 from outbox_core.tasks.display import hidden_in_message, hides_arguments, json_text, one_line
 from outbox_core.tasks.states import TaskState, task_state
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 _KEY_PREFIX = "celery-task-meta-"
 """Celery's prefix for the key of a task's state in a result backend."""
@@ -48,16 +50,16 @@ class TaskProgress(NamedTuple):
     total: int = 0
 
 
-def task_progress(store: MongoStore, task_id: str, tenant_id: str | None) -> TaskProgress:
+def task_progress(store: Store, task_id: str, tenant_id: str | None) -> TaskProgress:
     """Read a task's progress. Raises EffectNotFoundError or InvalidInputError."""
     found: Sequence[StoredEffect] = ()
     with UnlessIndexIsPending():  # No worker may have created the indexes yet.
-        found = store.workflows.progress(tenant_id, [task_id], _FIELDS) if is_event_id(task_id) else ()
+        found = store.part(MongoWorkflows).progress(tenant_id, [task_id], _FIELDS) if is_event_id(task_id) else ()
     if len(found) != 1 or found[0].outcome == RELAYED:  # It may be a merged call, a match or an effect id.
         whole = find_task(store, task_id, tenant_id)
         found = [whole]
         with UnlessIndexIsPending():
-            found = store.workflows.progress(whole.tenant_id, [whole.task_id], _FIELDS) or found
+            found = store.part(MongoWorkflows).progress(whole.tenant_id, [whole.task_id], _FIELDS) or found
     task = found[0]
     state = _of_replacement(store, task) if task.is_continued else task_state(task, store.maintenance.estimated_now())
     step = ""
@@ -68,28 +70,32 @@ def task_progress(store: MongoStore, task_id: str, tenant_id: str | None) -> Tas
     return TaskProgress(state, task.progress, step, *_members(store, task, state))
 
 
-def _members(store: MongoStore, task: StoredEffect, state: TaskState) -> tuple[int, int]:
+def _members(store: Store, task: StoredEffect, state: TaskState) -> tuple[int, int]:
     """Return how many members of the task's latest called group have ended, and how many it has."""
     if not task.awaited_groups:
         return task.last_group_size, task.last_group_size
     if task.is_revoked or state is TaskState.CANCELLED:  # Its cancelled members would count as ended.
         return 0, 0
-    return store.workflows.count_members([(task.tenant_id, task.awaited_groups[-1])])[0]
+    return store.part(MongoWorkflows).count_members([(task.tenant_id, task.awaited_groups[-1])])[0]
 
 
-def _of_replacement(store: MongoStore, task: StoredEffect) -> TaskState:
+def _of_replacement(store: Store, task: StoredEffect) -> TaskState:
     """Return the state of a task that a canvas has replaced, from the tasks and chords before the canvas's end."""
-    return TaskState.FAILED if store.workflows.has_failure(task.tenant_id, task.task_id) else TaskState.SUSPENDED
+    return (
+        TaskState.FAILED
+        if store.part(MongoWorkflows).has_failure(task.tenant_id, task.task_id)
+        else TaskState.SUSPENDED
+    )
 
 
-def progress_of(store: MongoStore, effects: Sequence[StoredEffect]) -> dict[str, str]:
+def progress_of(store: Store, effects: Sequence[StoredEffect]) -> dict[str, str]:
     """Return a line for each task that has one, by effect id, with at most one read.
 
     It is what the task last passed to `set_progress`. For a running task without that, it is what this run last passed
     to `update_state` with the result backend "outbox", or else the last finished step.
     """
     running = [effect for effect in effects if effect.state == State.CLAIMED and not effect.is_reserved]
-    values = store.results.values([_key(effect) for effect in running]) if running else {}
+    values = store.part(MongoResults).values([_key(effect) for effect in running]) if running else {}
     lines = {one.effect_id: _reported(one, values.get(_key(one))) or _last_step(one) for one in running}
     with_own = [one for one in effects if one.progress is not None and not hides_arguments(one)]
     lines |= {one.effect_id: _own(one, secrets_of(store, one)) for one in with_own}

@@ -15,6 +15,7 @@ from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
 from outbox_core.operations.tasks.model import is_stopped
 from outbox_core.operations.tasks.narrowing import narrow
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.searching import ArgumentSearch
 
@@ -50,7 +51,7 @@ class Read(NamedTuple):
 class TaskReader:
     """Reads the matches of scans. `ids` are effect ids. If there are any, most terms of a scan are not used."""
 
-    store: MongoStore
+    store: Store
     runtime: Runtime
     search: ArgumentSearch | None
     ids: Sequence[str]
@@ -59,23 +60,23 @@ class TaskReader:
         """Return the tasks whose id was searched for. They precede the first page, and the scan leaves them out."""
         if self.search is None or not self.search.task_id or scan.after is not None or not scan.states:
             return ()
-        return self.store.search.tasks_with_id(replace(scan, patterns=()), self.search.task_id)
+        return self.store.part(MongoSearch).tasks_with_id(replace(scan, patterns=()), self.search.task_id)
 
     def count(self, scan: TaskScan) -> int:
         """Count the matches."""
         if self.ids or self.search:
             return sum(map(len, self.pages(scan, SEARCHED_ROWS)))
         if scan.is_by_error and scan.error:
-            return self.store.search.count_tasks(scan)
+            return self.store.part(MongoSearch).count_tasks(scan)
         count = 0
-        if narrowed := narrow(self.store.search, scan, MAX_READ_SIZE):
+        if narrowed := narrow(self.store.part(MongoSearch), scan, MAX_READ_SIZE):
             count = len(narrowed.candidates)
             if narrowed.after is None:
                 return count
             scan = replace(scan, after=narrowed.after)
         while scan.states:
-            size, last = self.store.search.extent(scan, MAX_READ_SIZE)
-            count += self.store.search.count_tasks(_ending_at(scan, last))
+            size, last = self.store.part(MongoSearch).extent(scan, MAX_READ_SIZE)
+            count += self.store.part(MongoSearch).count_tasks(_ending_at(scan, last))
             note_scanned(size, "tasks", last)
             if last is None:
                 break
@@ -97,7 +98,7 @@ class TaskReader:
         def call(read: Callable[..., _T], *args: object) -> _T:
             return with_retries(self.runtime, partial(read, *args)) if to_end else read(*args)
 
-        search = self.store.search
+        search = self.store.part(MongoSearch)
         most = MAX_READ_SIZE if to_end else FIRST_READ_SIZE
         if not self.ids and (narrowed := call(narrow, search, scan, most)):
             for batch, after in narrowed.batches(limit):
@@ -118,7 +119,7 @@ class TaskReader:
 
     def _read(self, scan: TaskScan, size: int, limit: int) -> Read:
         """Examine the next `size` tasks, or stop at the last match that was asked for."""
-        search = self.store.search
+        search = self.store.part(MongoSearch)
         most = max(limit, SEARCHED_ROWS) if self.search else limit
         extent = search.extent(scan, size)
         rows = search.tasks(_ending_at(scan, extent.last), most)

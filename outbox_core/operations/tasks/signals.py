@@ -11,6 +11,7 @@ from uuid import NAMESPACE_OID, uuid5
 from outbox_core.common.ids import Id, as_id, require_event_id
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.engine.model.dead_letters import AUDIT_SIGNALLED, SettleReport
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.workflows.steps import Signal, require_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
@@ -23,11 +24,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask
-    from outbox_core.store import TenantStore
     from outbox_core.wiring import Wiring
 
 
@@ -37,7 +37,7 @@ def send_audited(outbox: Wiring, task: StoredTask, send: Callable[..., object], 
 
     def write(opened: OutboxTransaction) -> None:
         send(session=opened)
-        store.audit.note(AUDIT_SIGNALLED, task.effect_id, request, opened.transaction)
+        store.part(MongoAuditLog).note(AUDIT_SIGNALLED, task.effect_id, request, opened.transaction)
 
     retry_transaction(store, outbox.runtime, write)
 
@@ -67,7 +67,7 @@ def _computed_id(*parts: str) -> str:
 class Signaller:
     """One command, which sends the same signal to many tasks."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime, request: OperatorRequest, signal: Signal) -> None:
+    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest, signal: Signal) -> None:
         self._store = store
         self._runtime = runtime
         self._request = request
@@ -103,18 +103,18 @@ class Signaller:
         report = SettleReport(taken=taken, failed=len(refusals), failures=refusals)
         return [row for row in new if not row.is_revoked], report
 
-    def _names_sent(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> dict[str, str]:
+    def _names_sent(self, tenant: Tenant, rows: Sequence[StoredEffect]) -> dict[str, str]:
         """Return the name of each task's signal with this id. Only the audit log has one that is not delivered yet."""
         signal_id = self._signal.signal_id
         names = {row.effect_id: one.name for row in rows for one in row.signals.values() if one.signal_id == signal_id}
         others = [row.effect_id for row in rows if row.effect_id not in names]
-        for effect_id in tenant.audit.subjects([AUDIT_SIGNALLED], others):
-            for record in tenant.audit.rows(code=AUDIT_SIGNALLED, subject=effect_id):
+        for effect_id in tenant.part(MongoAuditLog).subjects([AUDIT_SIGNALLED], others):
+            for record in tenant.part(MongoAuditLog).rows(code=AUDIT_SIGNALLED, subject=effect_id):
                 if record.detail.get("signal_id") == signal_id:
                     names[effect_id] = str(record.detail.get("signal"))
         return names
 
-    def _send(self, tenant: TenantStore, rows: Sequence[StoredEffect], opened: OutboxTransaction) -> dict[str, str]:
+    def _send(self, tenant: Tenant, rows: Sequence[StoredEffect], opened: OutboxTransaction) -> dict[str, str]:
         """Return why each task that has refused the signal did so. Safe to repeat."""
         signal = self._signal
         refusals = {}
@@ -129,5 +129,5 @@ class Signaller:
                 continue
             request = replace(self._request, operation=_computed_id(row.effect_id, signal.signal_id))
             detail = {"signal": signal.name, "signal_id": signal.signal_id}
-            tenant.audit.note(AUDIT_SIGNALLED, row.effect_id, request, opened.transaction, **detail)
+            tenant.part(MongoAuditLog).note(AUDIT_SIGNALLED, row.effect_id, request, opened.transaction, **detail)
         return refusals

@@ -24,17 +24,17 @@ from outbox_core.events.transaction import open_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, consumed_queue
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.tasks.revoking.failed import cancel_failed
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
-    _Change = Callable[[TenantStore, Sequence[str]], None]
+    _Change = Callable[[Tenant, Sequence[str]], None]
 
 PAGE = 100
 """The most tasks of each kind that one sweep changes."""
@@ -42,7 +42,7 @@ PAGE = 100
 _log = logging.getLogger("outbox.repair")
 
 
-def sweep_tasks(store: MongoStore, runtime: Runtime, *, is_indexed: bool = True) -> int:
+def sweep_tasks(store: Store, runtime: Runtime, *, is_indexed: bool = True) -> int:
     """Deal with one page of the tasks of each kind, and return their number. Raises TransientError.
 
     Until the schema step `deadlines` `is_indexed`, only unfinished tasks are searched for deadlines, and undos wait.
@@ -56,12 +56,12 @@ def sweep_tasks(store: MongoStore, runtime: Runtime, *, is_indexed: bool = True)
     return count
 
 
-def _change_all(store: MongoStore, runtime: Runtime, tasks: Sequence[StoredEffect], change: _Change) -> int:
+def _change_all(store: Store, runtime: Runtime, tasks: Sequence[StoredEffect], change: _Change) -> int:
     groups = by_tenant(tasks).items()
     return sum(_change(runtime, store.tenant(one), [task.effect_id for task in own], change) for one, own in groups)
 
 
-def _change(runtime: Runtime, tenant: TenantStore, effect_ids: Sequence[str], change: _Change) -> int:
+def _change(runtime: Runtime, tenant: Tenant, effect_ids: Sequence[str], change: _Change) -> int:
     """Change tasks together or, if that fails, in halves, so that a locked or damaged one delays no other."""
     try:
         change(tenant, effect_ids)
@@ -79,12 +79,10 @@ def _change(runtime: Runtime, tenant: TenantStore, effect_ids: Sequence[str], ch
     return len(effect_ids)
 
 
-def _terminate(
-    store: MongoStore, runtime: Runtime, now: datetime, tenant: TenantStore, effect_ids: Sequence[str]
-) -> None:
+def _terminate(store: Store, runtime: Runtime, now: datetime, tenant: Tenant, effect_ids: Sequence[str]) -> None:
     request = operator_request("outbox", DEADLINE_PASSED, runtime.entropy.token())
     with open_transaction(tenant, runtime) as opened:
-        tasks = tenant.effects.stored(effect_ids, opened.transaction).values()
+        tasks = tenant.part(MongoAdministeredEffects).stored(effect_ids, opened.transaction).values()
         late = [task for task in tasks if task.deadline_at is not None and task.deadline_at <= now]
         if unfinished := [task for task in late if task.is_unfinished or task.is_continued]:
             changer = TaskChanger(store, runtime, TaskAction.TERMINATE, replace(request, at_deadline=True))
@@ -94,10 +92,10 @@ def _terminate(
     store.maintenance.forget_deadlines(tenant.tenant_id, effect_ids, now)
 
 
-def _start_undos(store: MongoStore, runtime: Runtime, tenant: TenantStore, effect_ids: Sequence[str]) -> None:
+def _start_undos(store: Store, runtime: Runtime, tenant: Tenant, effect_ids: Sequence[str]) -> None:
     workers = store.workers.all()
     with open_transaction(tenant, runtime) as opened:
-        tasks = tenant.effects.stored(effect_ids, opened.transaction).values()
+        tasks = tenant.part(MongoAdministeredEffects).stored(effect_ids, opened.transaction).values()
         undoing = Undoing(tenant.effects, runtime.entropy, opened.transaction)
         due = {task.effect_id: task for task in tasks if is_undo_due(task) and not task.is_erased}
         calls = [call for task in due.values() for call in undoing.start(task, consumed_queue(task, workers))]

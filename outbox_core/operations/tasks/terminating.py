@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.tasks.changes import TaskChanger
     from outbox_core.operations.tasks.reading import TaskReader
-    from outbox_core.store import TenantStore
 
 STOP_WAIT_S = 10.0
 """Longer than a worker takes to see a termination and to kill a run that ignores it."""
@@ -130,7 +130,7 @@ def _still_continuing(reader: TaskReader, scan: TaskScan, began_at: datetime) ->
     return found
 
 
-def _with_ending_chords(tenant: TenantStore, by_chord: Mapping[str, StoredEffect]) -> list[StoredEffect]:
+def _with_ending_chords(tenant: Tenant, by_chord: Mapping[str, StoredEffect]) -> list[StoredEffect]:
     """Return the tasks whose chord, or a chord around it, has no member left but has not been ended yet."""
     found = []
     while by_chord:

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.operations.tasks.reading import TaskReader
-    from outbox_core.store import TenantStore
     from outbox_core.tasks.scan import TaskScan
 
 _MAX_LINES = 20
@@ -48,7 +48,7 @@ def _lines(task: StoredEffect) -> Iterator[str]:
         yield f"{undo_task_name(undo)} undoes {one_line(undo.name)!r} of {one_line(task.name)}"
 
 
-def _undone_with(tenant: TenantStore, tasks: Sequence[StoredEffect]) -> Iterator[StoredEffect]:
+def _undone_with(tenant: Tenant, tasks: Sequence[StoredEffect]) -> Iterator[StoredEffect]:
     """Yield the tasks whose undos run, callers first.
 
     Stopping a task stops those that it waits for. If it is undone, so are the failed tasks below it.

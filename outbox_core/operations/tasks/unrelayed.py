@@ -11,11 +11,13 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.effects_codec import task_document
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.operations.explain.model import EffectExplanation
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 from outbox_core.operations.health.write_refusals import advice_on_workers
 from outbox_core.operations.relay import LATE, REMEDY
 from outbox_core.operations.tasks.detail import TaskDetail, argument_texts
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.operations.tasks.workflow import view_workflow
+from outbox_core.tasks.parameters import KnownParameters
 from outbox_core.tasks.sql.rows import decode_row, text_of_call
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.unstored import Waits
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.sql.rows import SqlCalls
     from outbox_core.tasks.unstored import Unstored
 
@@ -34,9 +36,7 @@ def state_of(found: Unstored) -> TaskState:
     return TaskState.FAILED if found.waits is Waits.AFTER_FAILURE else TaskState.WAITING
 
 
-def unstored_detail(
-    store: MongoStore, limits: Limits, calls: SqlCalls | None, task_id: str, found: Unstored
-) -> TaskDetail:
+def unstored_detail(store: Store, limits: Limits, calls: SqlCalls | None, task_id: str, found: Unstored) -> TaskDetail:
     """Describe a call. Its arguments are known only if it is in PostgreSQL, and the role may read its row."""
     first = found.first
     tenant_id = first.tenant_id or None
@@ -48,11 +48,13 @@ def unstored_detail(
     call, age = row or (unread, None)
     status = found.waits.value
     now = store.maintenance.estimated_now()
-    effect = store.parameters.in_effect(StoredEffect(task_document(call, now, {}, 0)))
+    effect = store.part(KnownParameters).in_effect(StoredEffect(task_document(call, now, {}, 0)))
     called_at = None if age is None else now - age
     task = replace(stored_task(effect, now), state=state_of(found), created_at=called_at)
     is_late = age is not None and age >= LATE
-    reasons = (advice_on_workers(store.write_probe, REMEDY, problem="no worker has relayed it"),) if is_late else ()
+    reasons = (
+        (advice_on_workers(store.part(MongoWriteProbe), REMEDY, problem="no worker has relayed it"),) if is_late else ()
+    )
     arguments, indented = argument_texts(effect)
     explanation = EffectExplanation(
         tenant_id=call.tenant_id,

@@ -16,6 +16,7 @@ from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.narrowing import first_tasks
 from outbox_core.operations.tasks.selecting import unfinished_pages
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.canvas.unreached import members_held_by
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
@@ -45,7 +46,9 @@ def unstored_members(reader: TaskReader, scan: TaskScan, as_of: datetime) -> Set
         return SettleReport()
     states = (*UNFINISHED_STATES, TaskState.FAILED)
     of_holders = TaskScan(now=scan.now, states=states, tenant_id=scan.tenant_id, name=STORE_CALLS, called_before=as_of)
-    holders = with_retries(reader.runtime, partial(first_tasks, reader.store.search, of_holders, _MAX_HOLDERS + 1))
+    holders = with_retries(
+        reader.runtime, partial(first_tasks, reader.store.part(MongoSearch), of_holders, _MAX_HOLDERS + 1)
+    )
     report = SettleReport()
     for holder in holders[:_MAX_HOLDERS]:
         members = with_retries(reader.runtime, partial(members_held_by, reader.store, holder))

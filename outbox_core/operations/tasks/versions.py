@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.engine.telemetry.task_runs import MAX_SERIES
 from outbox_core.engine.workflows.versions import UNDECLARED
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.operations.tasks.summary import EXPORT_BUDGET
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.workers import Worker
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.scan import PathCount
 
 _EXPORTED_WORKFLOWS = 25_000
@@ -85,7 +86,7 @@ def summarize(counts: Sequence[PathCount], workers: Sequence[Worker], scan: Task
     return Versions(versions, patches)
 
 
-def exported_versions(store: MongoStore) -> Versions:
+def exported_versions(store: Store) -> Versions:
     """Count for the metrics, with bounded effort and labels. A zero is left out if its count has stopped early.
 
     Only the tasks that declare versions are counted in full. Of the others, only the index of workflows is read, so
@@ -96,11 +97,11 @@ def exported_versions(store: MongoStore) -> Versions:
     scan = TaskScan(now=store.maintenance.estimated_now(), states=(*UNFINISHED_STATES, TaskState.FAILED))
     scan = with_first_steps(replace(scan, only_started=True), workers)
     workflows = replace(scan, workflows=True)
-    workflows = replace(workflows, since=store.search.extent(workflows, _EXPORTED_WORKFLOWS).last)
-    counts = [one for one in store.search.count_paths(workflows) if one.name not in declared]
+    workflows = replace(workflows, since=store.part(MongoSearch).extent(workflows, _EXPORTED_WORKFLOWS).last)
+    counts = [one for one in store.part(MongoSearch).count_paths(workflows) if one.name not in declared]
     if declared:
-        scan = replace(scan, since=store.search.extent(scan, EXPORT_BUDGET).last)
-        counts += store.search.count_paths(scan, declared)
+        scan = replace(scan, since=store.part(MongoSearch).extent(scan, EXPORT_BUDGET).last)
+        counts += store.part(MongoSearch).count_paths(scan, declared)
     found = summarize(counts, workers, scan)
     versions = [one for one in found.versions if one.tasks or (one.name in declared and not scan.since)]
     patches = [one for one in found.patches if one.false or not (scan if one.name in declared else workflows).since]

@@ -7,10 +7,12 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.common.ids import require_id
-from outbox_core.engine.run.pruning import Pass, prune_events
+from outbox_core.engine.run.pruning import Pass
 from outbox_core.engine.telemetry.context import bound
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.handlers import observers
+from outbox_core.operations.retention.events import prune_events
+from outbox_core.operations.retention.store.events import MongoRetention
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -18,11 +20,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.limits.claiming.admission import Admission
     from outbox_core.engine.run.slice import SliceReport
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import PollReport
     from outbox_core.observers.store.protocols import LifecycleDatabase
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.drain import DrainReport
 
 _logger = logging.getLogger("outbox.bootstrap")
@@ -50,7 +51,7 @@ class WorkerMethods(Wiring):
 
         self._effects_tick("the periodic repair", repair_undrained)
 
-    def _effects_tick(self, description: str, tick: Callable[[MongoStore, Runtime], object]) -> None:
+    def _effects_tick(self, description: str, tick: Callable[[Store, Runtime], object]) -> None:
         if self._process.store is not None:
             with self._task_scope(description):
                 tick(self.store, self.runtime)
@@ -60,7 +61,7 @@ class WorkerMethods(Wiring):
         from outbox_core.events.staged_events import relay_tenant
         from outbox_core.subscriptions.drain import drain_tenant
 
-        def work(store: TenantStore, runtime: Runtime) -> DrainReport | None:
+        def work(store: Tenant, runtime: Runtime) -> DrainReport | None:
             if self._has_relay:
                 relay_tenant(store, runtime)
             return drain_tenant(store, runtime)
@@ -72,7 +73,7 @@ class WorkerMethods(Wiring):
         from outbox_core.engine.run.slice import run_slice
         from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 
-        def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:
+        def work(store: Tenant, runtime: Runtime) -> SliceReport | None:
             if self._has_relay:
                 unblock_and_relay(self.store, runtime, [store.tenant_id])
             runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
@@ -101,7 +102,7 @@ class WorkerMethods(Wiring):
             for what, database in self._streams.items():
                 if not prune_lifecycle(database, self.runtime, what):
                     continue
-                if database is self._process.store:
+                if database is not self._process.postgres:
                     self.prune_more("events", "", [])
                 self.prune_more(f"{what}.audit", "", [])
 
@@ -115,13 +116,13 @@ class WorkerMethods(Wiring):
             if database := self._streams.get(what):
                 prune_streams(database, self.runtime, start)
             elif what == "events" and self._process.store and (keep := self._settings.event_retention):
-                prune_events(self.store.maintenance.retention, self.runtime, start, keep)
+                prune_events(self.store.part(MongoRetention), self.runtime, start, keep)
             elif (keep := self._settings.audit_retention) and (database := audited.get(what)):
                 prune_audit(database, self.runtime, start, keep)
 
     @property
     def _streams(self) -> dict[str, LifecycleDatabase]:
-        return {"lifecycle" if one is self._process.store else "postgres": one for one in self.databases}
+        return {"postgres" if one is self._process.postgres else "lifecycle": one for one in self.databases}
 
     def wake_consumers(self, tenant: object) -> None:
         """Dispatch a poll for each of the tenant's idle consumers."""
@@ -151,9 +152,7 @@ class WorkerMethods(Wiring):
             self.runtime.hints.poll(store.tenant_id, observer.consumer_id)
         return report
 
-    def _for_tenant(
-        self, description: str, work: Callable[[TenantStore, Runtime], _T | None], tenant: object
-    ) -> _T | None:
+    def _for_tenant(self, description: str, work: Callable[[Tenant, Runtime], _T | None], tenant: object) -> _T | None:
         tenant_id = _valid_id(tenant, "tenant")
         if not tenant_id:
             return None

@@ -20,8 +20,7 @@ from outbox_core.events.subscriptions import Subscription
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from pymongo.database import Database
-
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.subscriptions import Route
 
 
@@ -31,8 +30,8 @@ class MongoDeclarations:
     The DeclarationStore in trigger_subscriptions.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._subscriptions = database.get_collection("trigger_subscriptions", codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._subscriptions = store.database.get_collection("trigger_subscriptions", codec_options=TOLERANT)
 
     def all(self) -> Mapping[str, Declaration]:
         """Return the readable declarations, in order of id."""

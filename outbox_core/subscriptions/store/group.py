@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
@@ -15,30 +16,42 @@ from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.engine.mongo.documents import decode, decode_leniently, raw
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.inserts import insert_all
-from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.errors import InvariantError
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.store.codec import new_cursor
 from outbox_core.events.store.log import CURSOR_FIELDS, MongoDrainProgress, decode_entry
-from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.events.subscriptions import Subscription, by_id, with_all_tenants
-from outbox_core.store import MAX_SUBSCRIPTIONS, LaunchData, Undrained
 from outbox_core.subscriptions.store.subscriptions import decode_subscription
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
-    from pymongo.database import Database
-
-    from outbox_core.common.limits import Limits
-    from outbox_core.common.system import Clock, Entropy
-    from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.store.store import Group
+    from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import Cursor, JournalEntry
-    from outbox_core.events.store.pauses import MongoPauses
-    from outbox_core.store import IdsByTenant
 
 _SUBSCRIPTION = "subscription"
 _BATCH = 10_000
+
+IdsByTenant: TypeAlias = "Mapping[str, Collection[str]]"
+MAX_SUBSCRIPTIONS = 50
+"""A tenant with more enabled subscriptions would delay the others, so a group does not read it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Undrained:
+    """A tenant's cursor, the log entries after it and its enabled subscriptions, read in that order."""
+
+    cursor: Cursor
+    entries: Sequence[LogEntry]
+    subscriptions: Sequence[Subscription]
+
+
+class LaunchData(NamedTuple):
+    """Some of a tenant's events and subscriptions, by id."""
+
+    events: dict[str, Event | Undecodable]
+    subscriptions: dict[str, Subscription | str]
 
 
 class MongoGroup:
@@ -47,31 +60,16 @@ class MongoGroup:
     A `TenantGroup` on MongoDB.
     """
 
-    def __init__(
-        self,
-        database: Database[dict[str, Any]],
-        tenants: Sequence[str],
-        limits: Limits,
-        clock: Clock,
-        entropy: Entropy,
-        pauses: MongoPauses,
-    ) -> None:
-        self.effects = MongoEffectStore(database, tenants[0], limits, clock, entropy, tenants[1:])
-        self._database = database
-        self._tenants = tenants
-        self._pauses = pauses
-        self._entropy = entropy
-        self._cursors = database["trigger_cursors"]
-        self._sequences = database["event_sequences"]
-
-    @cached_property
-    def staged(self) -> MongoStagedEvents:
-        """The staged events of these tenants."""
-        return MongoStagedEvents(self._database, self._tenants, self._entropy)
+    def __init__(self, group: Group) -> None:
+        self._store = group.store
+        self._database = group.database
+        self._tenants = group.tenant_ids
+        self._cursors = group.database["trigger_cursors"]
+        self._sequences = group.database["event_sequences"]
 
     @cached_property
     def _progress(self) -> dict[str, MongoDrainProgress]:
-        return {one: MongoDrainProgress(self._database, one) for one in self._tenants}
+        return {one: self._store.tenant(one).part(MongoDrainProgress) for one in self._tenants}
 
     def launches(self, event_ids: IdsByTenant, sub_ids: IdsByTenant) -> Mapping[str, LaunchData]:
         """Return `EventLog.get` and `SubscriptionStore.get` for each tenant in `event_ids`, with one read."""
@@ -102,9 +100,6 @@ class MongoGroup:
         for tenant_id, data in found.items():
             data.subscriptions.update(by_id([*by_owner[tenant_id], *by_owner[ALL_TENANTS]]))
         return found
-
-    def pauses(self) -> Mapping[str, frozenset[Scope]]:
-        return self._pauses.by_tenant(self._tenants)
 
     def read(self, limit: int) -> Mapping[str, Undrained]:
         """Read up to `limit` entries per tenant from a majority.

@@ -16,6 +16,7 @@ from outbox_core.engine.mongo.documents import decode, decode_leniently, raw
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.pauses.scopes import BOT_MARKS
+from outbox_core.engine.store.store import Tenant
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.store.codec import (
@@ -24,6 +25,7 @@ from outbox_core.events.store.codec import (
     readable_subscriptions,
     subscription_or_error,
 )
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.events.subscriptions import (
     EDITABLE,
     VERSION_BYTES,
@@ -47,14 +49,12 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from pymongo.client_session import ClientSession
-    from pymongo.database import Database
 
-    from outbox_core.common.system import Clock
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.pauses.scopes import Scope
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.model import Horizon
     from outbox_core.events.store.model import Backlog
-    from outbox_core.events.store.pauses import MongoPauses
     from outbox_core.events.subscriptions import Subscription
 
 _READ_AT_ONCE = 2_000
@@ -76,14 +76,12 @@ class MongoSubscriptions:
     The SubscriptionStore in trigger_subscriptions.
     """
 
-    def __init__(
-        self, database: Database[dict[str, Any]], tenant_id: str, history: SubscriptionHistory, pauses: MongoPauses
-    ) -> None:
-        self._tenant = tenant_id
-        self._owners = {"tenant_id": {"$in": [tenant_id, ALL_TENANTS]}}
-        self._pauses = pauses
-        self._subscriptions = database["trigger_subscriptions"]
-        self._history = history
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._owners = {"tenant_id": {"$in": [tenant.tenant_id, ALL_TENANTS]}}
+        self._pauses = tenant.store.part(MongoPauses)
+        self._subscriptions = tenant.database["trigger_subscriptions"]
+        self._history = tenant.store.part(SubscriptionHistory)
 
     def add(self, subscription: Subscription) -> bool:
         """Store a subscription durably on a majority. Return False, changing nothing, if its id exists.
@@ -183,15 +181,8 @@ class MongoSubscriptions:
         """Return all stored versions of a subscription, omitting undecodable ones."""
         return self._history.versions(self._tenant, sub_id)
 
-    def pauses(self) -> frozenset[Scope]:
-        """Return the active pauses of this tenant, its subscriptions and its bots, and of bots for all tenants.
-
-        Needed for effects whose subscription was removed. An existing subscription has its own `paused` flag.
-        """
-        return self._pauses.of_tenant(self._tenant)
-
     def pauses_and_hold(self, endpoint_key: str) -> tuple[frozenset[Scope], timedelta]:
-        """Return `pauses`, and how much longer an endpoint is held, or zero. It is one read."""
+        """Return `Tenant.pauses`, and how much longer an endpoint is held, or zero. It is one read."""
         return read_pauses_and_hold(self._subscriptions.database, self._tenant, endpoint_key)
 
     def pause(self, scope: Scope, request: OperatorRequest) -> bool:
@@ -230,6 +221,13 @@ class MongoSubscriptions:
             return list(found.sort("sub_id", 1).batch_size(_READ_AT_ONCE))
 
 
+class SharedSubscriptions(MongoSubscriptions):
+    """The subscriptions under the tenant ALL_TENANTS. Change the declared ones only through `MongoDeclarations`."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(Tenant(store, ALL_TENANTS))
+
+
 def decode_subscription(document: RawBSONDocument) -> Subscription | str:
     """Return the subscription, which may be shared with other callers, or why it cannot be read."""
     return _decode_cached(document.raw) if len(document.raw) <= _MAX_CACHED_BYTES else _decode_uncached(document)
@@ -258,10 +256,10 @@ class SubscriptionHistory:
     A set lists its versions in one binary value, 12 bytes each. Changing one of 10,000 subscriptions costs 120 KB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
-        self._clock = clock
-        self._sets = database["rule_sets"]
-        self._versions = database["rule_versions"]
+    def __init__(self, store: Store) -> None:
+        self._clock = store.clock
+        self._sets = store.database["rule_sets"]
+        self._versions = store.database["rule_versions"]
         self._renew_at: dict[str, float] = {}
 
     def keep(self, tenant_id: str, name: str, subscriptions: Sequence[Subscription]) -> None:

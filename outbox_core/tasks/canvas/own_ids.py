@@ -28,11 +28,12 @@ from outbox_core.tasks.revoking.stopping import revoke_tasks
 from outbox_core.tasks.sending.postponed import own_queue
 from outbox_core.tasks.sending.routing import is_stored_call
 from outbox_core.tasks.sql.merged import COPY_RESULT, store_alias
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.claimed import ClaimedTask
 
 
@@ -68,13 +69,13 @@ def _continuing_the_call(original: Callable[..., Any]) -> Callable[..., Any]:
     return replace
 
 
-def _take_own_id(store: MongoStore, run: ClaimedTask, own_id: str) -> None:
+def _take_own_id(store: Store, run: ClaimedTask, own_id: str) -> None:
     """Make an id lead to the running call, and revoke that call if the id has been revoked since it was made.
 
     A revocation is stored before it follows the alias, so one of the two sees the other.
     """
     effect = run.effect
-    store_alias(store.results, effect.tenant_id, own_id, effect.task_id)
+    store_alias(store.part(MongoResults), effect.tenant_id, own_id, effect.task_id)
     times = run.store.effects.revocation_times([task_key(effect.tenant_id, own_id)])
     if any(applies(revoked_at, effect.created_at) for revoked_at in times.values()):
         revoke_tasks(store, run.runtime, [effect.task_id], effect.tenant_id)

@@ -15,9 +15,9 @@ from outbox_core.tasks.values.encoding import decode_value
 from outbox_core.tasks.values.errors import decode_error, decode_errors, encode_error
 
 if TYPE_CHECKING:
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.engine.workflows.chord_writes import Part, Shape
     from outbox_core.engine.workflows.chords import Chord
-    from outbox_core.store import TenantStore
 
 EXACT_ERROR = "outbox_error"
 """The key of a failed part that keeps the exception's class and attributes, which Celery's form can lose."""
@@ -25,7 +25,7 @@ EXACT_ERROR = "outbox_error"
 _STOPPED = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED, REVOKED_TOO_LATE}
 
 
-def load_results(app: Any, store: TenantStore, chord_id: str) -> list[Any]:
+def load_results(app: Any, store: Tenant, chord_id: str) -> list[Any]:
     """Return the results that a `ChordResults` refers to. Raises DefinitiveError if they have expired."""
     chord = store.effects.chord(chord_id)
     if chord is None or not chord.parts.keys() >= set(task_ids(chord.shape)):

@@ -14,8 +14,9 @@ from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.outbox_base import OutboxBase
 from outbox_core.tasks.output.model import OutputItem, OutputPage
-from outbox_core.tasks.output.polling import Batch, Cursor, read_batches, read_streams
+from outbox_core.tasks.output.polling import Batch, Cursor, OutputPoller, read_batches, read_streams
 from outbox_core.tasks.output.sources import Sources, Wanted
+from outbox_core.tasks.output.store.pages import MongoOutput
 from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
@@ -102,7 +103,7 @@ class OutputMethods(OutboxBase):
 
     def _page(self, cursor: Cursor, limit: int, *, is_last: bool) -> OutputPage:
         items: list[OutputItem] = []
-        with self.store.output.reading() as reads:
+        with self.store.part(MongoOutput).reading() as reads:
             source = Sources(reads, [cursor.wanted]).source(cursor.wanted)
             if is_last and source.key:
                 last = reads.end(source.key).offset - 1
@@ -139,14 +140,14 @@ class _Reader:
         self._unknown_since: float | None = None
         self.cursor = cursor
         self.has_ended = False
-        self.is_in_test = outbox.store.output.is_in_memory
+        self.is_in_test = outbox.store.part(MongoOutput).is_in_memory
         self.is_last_try = False
         """Whether to give up if the call is still unknown. The relay may have stored it since the last read."""
 
     def ask(self) -> Future[Batch]:
         """Ask for the next batch. In a test, the stream ends with the items that are stored."""
         if not self.is_in_test:
-            return self._outbox.store.output_poller.submit(self.cursor)
+            return self._outbox.store.part(OutputPoller).submit(self.cursor)
         batch = self._read()
         future: Future[Batch] = Future()
         future.set_result(batch._replace(has_ended=not batch.pages))
@@ -154,7 +155,7 @@ class _Reader:
 
     def _read(self) -> Batch:
         """Read the next batch now, even if it is empty."""
-        with self._outbox.store.output.reading() as reads:
+        with self._outbox.store.part(MongoOutput).reading() as reads:
             result = read_batches(reads, [self.cursor])[self.cursor]
         if isinstance(result, Exception):
             raise result

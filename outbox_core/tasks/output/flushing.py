@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.background import OutboxThread
 from outbox_core.errors import AccessDeniedError, InvalidInputError
+from outbox_core.tasks.output.store.pages import MongoOutput
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.output.buffers import Buffer
     from outbox_core.tasks.output.model import Entry, Page, Position
-    from outbox_core.tasks.output.store.pages import MongoOutput
 
 _TICK_S = 0.2
 _COLLISION_PAUSE_S = 0.02
@@ -34,8 +35,8 @@ class Flusher:
     Only that thread sends commands, so a task's time limit or transaction cannot interrupt another task's output.
     """
 
-    def __init__(self, store: MongoOutput) -> None:
-        self._store = store
+    def __init__(self, store: Store) -> None:
+        self._store = store.part(MongoOutput)
         self._lock = threading.Lock()
         self._has_work = threading.Condition(self._lock)
         self._has_sent = threading.Condition(self._lock)

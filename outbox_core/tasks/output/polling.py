@@ -19,13 +19,15 @@ from outbox_core.errors import (
 )
 from outbox_core.tasks.output.model import MAX_PAGE_ITEMS, Position
 from outbox_core.tasks.output.sources import Source, Sources
+from outbox_core.tasks.output.store.pages import MongoOutput
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.output.model import Page
     from outbox_core.tasks.output.sources import Wanted
-    from outbox_core.tasks.output.store.pages import MongoOutput, MongoOutputReads
+    from outbox_core.tasks.output.store.pages import MongoOutputReads
 
 _ROUND_S = 0.1
 _COMMANDS_PER_S = 30
@@ -109,8 +111,8 @@ class OutputPoller:
     A reader asks again only after it has used its batch, so a slow or abandoned one costs nothing.
     """
 
-    def __init__(self, store: MongoOutput) -> None:
-        self._store = store
+    def __init__(self, store: Store) -> None:
+        self._store = store.part(MongoOutput)
         self._lock = threading.Lock()
         self._waiting: dict[Future[Batch], Cursor] = {}
         self._is_running = False

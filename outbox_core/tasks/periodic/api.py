@@ -13,6 +13,7 @@ from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.outbox_base import OutboxBase
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.threads import check_thread_tenant
@@ -74,7 +75,7 @@ class ScheduleMethods(OutboxBase):
 
         tenant_id = self._schedules_tenant(tenant)
         key = schedule_key(tenant_id, require_id(as_id(name), "the schedule's name"))
-        return self._write_schedule(tenant_id, session, partial(self.store.task_schedules.remove, key))
+        return self._write_schedule(tenant_id, session, partial(self.store.part(MongoTaskSchedules).remove, key))
 
     async def aschedule_task(
         self,

@@ -22,6 +22,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT, NewTask
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.periodic.defining import catch_up_count, scheduled_call, skipped_code, zone_of
 from outbox_core.tasks.periodic.firing import Entries, Entry
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import ENTRIES, Definition, digest
 from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
 from outbox_core.tasks.periodic.timing import Timing, timing_of
@@ -119,7 +120,7 @@ def _entry(app: Any, name: object, given: Mapping[str, Any], stored: Callable[[]
 def _stored_keys(app: Any) -> set[str]:
     """Workers keep firing an entry whose task is no longer durable, because the deployment may have no beat."""
     with suppress(TransientError):
-        found = app.outbox.store.task_schedules.page(join_key(ENTRIES, app_id(app), ""), "", MAX_ENTRIES)
+        found = app.outbox.store.part(MongoTaskSchedules).page(join_key(ENTRIES, app_id(app), ""), "", MAX_ENTRIES)
         return {one["_id"] for one in found if not one.get("ended_at")}
     return set()
 

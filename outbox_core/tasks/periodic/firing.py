@@ -22,6 +22,7 @@ from outbox_core.errors import ContentionError, OutboxError, TransientError, Unr
 from outbox_core.events.transaction import open_transaction
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, routed_call
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import Outcome, StoredSchedule
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.effect import NewTask
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition, Record
 
@@ -111,7 +112,7 @@ class Firing:
 
     def __init__(
         self,
-        store: MongoStore,
+        store: Store,
         runtime: Runtime,
         entries: Entries,
         *,
@@ -148,7 +149,9 @@ class Firing:
         clock = self._runtime.clock
         if self._held and self._held[0].until <= clock.monotonic():
             held = heappop(self._held)
-            advanced += self._try(self._store.task_schedules.due_among(held.keys, now), now, uptime, held.wait_s)
+            advanced += self._try(
+                self._store.part(MongoTaskSchedules).due_among(held.keys, now), now, uptime, held.wait_s
+            )
         waits = [(one["fire_at"] - now).total_seconds() for one in found[:1]]
         waits += [held.until - clock.monotonic() for held in self._held[:1]]
         return Fired(advanced, max(0.0, min(waits, default=math.inf)), is_contended)
@@ -156,8 +159,8 @@ class Firing:
     def _read(self, until: datetime) -> Sequence[Document]:
         held = {key for one in self._held for key in one.keys}
         if self._at_run_time:
-            return self._store.task_schedules.due(self._entries.app, self._keys, until, BATCH, held)
-        return self._store.task_schedules.due_among(self._entries.by_key.keys() - held, until)
+            return self._store.part(MongoTaskSchedules).due(self._entries.app, self._keys, until, BATCH, held)
+        return self._store.part(MongoTaskSchedules).due_among(self._entries.by_key.keys() - held, until)
 
     def _try(self, due: Sequence[Document], now: datetime, uptime: timedelta, waited_s: float) -> int:
         """Return how many advanced. A batch that fails is halved, until the schedule at fault is alone."""
@@ -209,7 +212,7 @@ class Firing:
         text = f"schedule {read.get('name')!r:.140} calls nothing: {reason}"
         runtime = self._runtime
         changes = {"fire_at": now + _RECHECK, "error": reason, "has_failed": True, "revision": runtime.entropy.token()}
-        self._store.task_schedules.update([(read, changes)])
+        self._store.part(MongoTaskSchedules).update([(read, changes)])
         runtime.meters.alarm(Alarm.UNREADABLE_SCHEDULE, str(read["_id"]), text)
         if runtime.log_throttle.is_time(text, runtime.clock.monotonic()):
             _log.error(text)
@@ -233,7 +236,7 @@ class Firing:
             for plan in plans:
                 schedule = replace(plan.schedule, has_failed=plan.read["_id"] in failed)
                 changes.append((plan.read, recorded(schedule, plan.records, merged).state(revision)))
-            if not store.task_schedules.update(changes, opened.transaction):
+            if not store.part(MongoTaskSchedules).update(changes, opened.transaction):
                 raise ContentionError("a schedule has changed since it was read")
             opened.commit()
         for plan in plans:
@@ -246,7 +249,7 @@ class Firing:
             ids = [one.task_id for one in plan.schedule.recent if one.outcome == Outcome.STORED]
             for task_id in (*ids[:1], *ids[-2:]):
                 sampled[task_key(plan.schedule.definition.tenant, task_id)] = plan.read["_id"]
-        outcomes = self._store.task_schedules.outcomes(sampled)
+        outcomes = self._store.part(MongoTaskSchedules).outcomes(sampled)
         return {sampled[key] for key, task in outcomes.items() if task.state in (State.FAILED, State.BLOCKED)}
 
 

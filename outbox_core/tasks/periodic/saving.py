@@ -10,6 +10,7 @@ from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.tasks.periodic.occurrences import stored_call, with_due_kept
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import StoredSchedule
 
 if TYPE_CHECKING:
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition
 
@@ -48,7 +49,7 @@ def defined(old: StoredSchedule | None, definition: Definition, now: datetime) -
 
 
 def write(
-    store: MongoStore,
+    store: Store,
     runtime: Runtime,
     read: Mapping[str, Any] | None,
     schedule: StoredSchedule,
@@ -57,16 +58,14 @@ def write(
     """Store a schedule in place of the document that was read. Returns False if that has changed meanwhile."""
     values = schedule.document(runtime.entropy.token())
     if read is None:
-        return store.task_schedules.add(schedule.definition.key, values, transaction)
-    return store.task_schedules.update([(read, values)], transaction)
+        return store.part(MongoTaskSchedules).add(schedule.definition.key, values, transaction)
+    return store.part(MongoTaskSchedules).update([(read, values)], transaction)
 
 
-def save(
-    store: MongoStore, runtime: Runtime, definition: Definition, transaction: Transaction | None
-) -> StoredSchedule:
+def save(store: Store, runtime: Runtime, definition: Definition, transaction: Transaction | None) -> StoredSchedule:
     """Create or replace a schedule. One that is unchanged costs a read and no write."""
     while True:
-        read = store.task_schedules.get(definition.key, transaction)
+        read = store.part(MongoTaskSchedules).get(definition.key, transaction)
         old = readable(read)
         if read and old and old.definition == definition and read.get("fire_at") == old.fire_at:
             return old

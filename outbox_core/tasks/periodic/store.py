@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from pymongo import collection
-    from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Store
 
     Document = Mapping[str, Any]
 
@@ -41,9 +41,9 @@ class MongoTaskSchedules:
     The TaskScheduleStore in MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database
-        self._schedules = database.get_collection(SCHEDULES, codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database
+        self._schedules = store.database.get_collection(SCHEDULES, codec_options=TOLERANT)
 
     def _in(self, transaction: Transaction | None) -> collection.Collection[dict[str, Any]]:
         session = session_of(transaction)

@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.engine.model.workers import CODE_FIELDS, GONE_AFTER
 from outbox_core.tasks.periodic.saving import defined, readable, write
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import ENTRIES, digest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
@@ -37,7 +38,7 @@ _log = logging.getLogger("outbox.schedules")
 class EntrySync:
     """Stores one process's entries. Every method may raise TransientError, and can then be called again."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime, entries: Entries) -> None:
+    def __init__(self, store: Store, runtime: Runtime, entries: Entries) -> None:
         self._store = store
         self._runtime = runtime
         self._entries = entries
@@ -83,7 +84,7 @@ class EntrySync:
 
     def _stored(self) -> dict[str, Mapping[str, Any]]:
         prefix = join_key(ENTRIES, self._entries.app, "")
-        return {one["_id"]: one for one in self._store.task_schedules.page(prefix, "", MAX_ENTRIES)}
+        return {one["_id"]: one for one in self._store.part(MongoTaskSchedules).page(prefix, "", MAX_ENTRIES)}
 
     def _replaces(
         self, own: Definition, read: Mapping[str, Any] | None, old: StoredSchedule | None, *, is_gone: bool
@@ -102,7 +103,7 @@ class EntrySync:
         if not is_gone:
             return
         if old is None or (old.ended_at and now - old.ended_at > _REMOVED_AFTER):
-            self._store.task_schedules.remove(key)
+            self._store.part(MongoTaskSchedules).remove(key)
         elif not old.ended_at:
             ended = replace(old, ended_at=now, requested=(), has_failed=False)
             if write(self._store, self._runtime, read, ended):

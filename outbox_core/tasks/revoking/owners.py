@@ -13,11 +13,13 @@ from outbox_core.tasks.sending.uncommitted import recent_calls
 from outbox_core.tasks.sending.unwritten import unwritten_tenants
 from outbox_core.tasks.sql.merged import alias_owners
 from outbox_core.tasks.sql.rows import text_of_call
+from outbox_core.tasks.store.results import MongoResults
+from outbox_core.tasks.store.unreached import MongoUnreached
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 
 class Target(NamedTuple):
@@ -40,12 +42,10 @@ class Owners(NamedTuple):
     """Also those whose call a canvas has not reached, whose replacement has the id, or that is not in MongoDB yet."""
 
 
-def find_owners(
-    store: MongoStore, rows_wait: Callable[[Sequence[str]], bool | None], task_ids: Sequence[str]
-) -> Owners:
+def find_owners(store: Store, rows_wait: Callable[[Sequence[str]], bool | None], task_ids: Sequence[str]) -> Owners:
     """Return the owners of these ids. A call that another process has not stored yet cannot be found."""
     stored: dict[str, set[str]] = {task_id: set() for task_id in task_ids}
-    for task in store.results.tasks(task_ids, latest=True) if task_ids else ():
+    for task in store.part(MongoResults).tasks(task_ids, latest=True) if task_ids else ():
         stored.setdefault(task.task_id, set()).add(task.tenant_id)
     known = {task_id: tenants | unwritten_tenants(task_id) for task_id, tenants in stored.items()}
     chosen = {task_id for task_id in task_ids if not is_generated(task_id)}
@@ -56,9 +56,11 @@ def find_owners(
                 known[task_id].add(call.tenant_id)
     if chosen and any(tenant_id != DEFAULT_TENANT for tenant_id in store.maintenance.tenants("", 2)):
         is_any_unknown = not all(known[task_id] for task_id in chosen)
-        for task_id, tenant_id in store.unreached.planned(chosen, in_long_chains=is_any_unknown):
+        for task_id, tenant_id in store.part(MongoUnreached).planned(chosen, in_long_chains=is_any_unknown):
             known[task_id].add(tenant_id)
-        for task_id, tenants in alias_owners(store.results, [one for one in chosen if not known[one]]).items():
+        for task_id, tenants in alias_owners(
+            store.part(MongoResults), [one for one in chosen if not known[one]]
+        ).items():
             known[task_id].update(tenants)
     return Owners(stored, known)
 

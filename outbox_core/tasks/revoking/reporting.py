@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.store import Stores
+    from outbox_core.engine.store.store import Stores
     from outbox_core.tasks.current import CurrentAttempt
 
 _LONGEST_RUN_S = 2.0

@@ -25,11 +25,15 @@ from outbox_core.engine.workflows.ending import storing_revoked
 from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.errors import OutboxError
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.revoking.failed import revoke_failed
 from outbox_core.tasks.revoking.owners import Owners, Target, is_generated, with_tenants
 from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants
 from outbox_core.tasks.sending.unwritten import revoke_unwritten
 from outbox_core.tasks.sql.merged import merged_into
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.results import MongoResults
+from outbox_core.tasks.store.unreached import MongoUnreached
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -37,7 +41,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.effects import MongoEffectStore
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
 
@@ -55,7 +59,7 @@ def valid_task_ids(task_ids: Iterable[Id]) -> list[str]:
 
 
 def revoke_targets(
-    store: MongoStore,
+    store: Store,
     runtime: Runtime,
     targets: Sequence[Target],
     owners: Owners,
@@ -76,7 +80,7 @@ def revoke_targets(
     return [task for tenant_id, task_ids in by_tenant.items() for task in revoke(task_ids, tenant_id)]
 
 
-def _revoke_early(store: MongoStore, targets: Sequence[Target], owners: Owners, keep: timedelta) -> None:
+def _revoke_early(store: Store, targets: Sequence[Target], owners: Owners, keep: timedelta) -> None:
     """Remember the ids that no stored task has, as Celery does, so that later calls are cancelled."""
     keys = []
     for task_id, tenant_id in targets:
@@ -103,7 +107,7 @@ def with_early_revocations(effects: MongoEffectStore, runtime: Runtime, calls: S
 
 
 def revoke_tasks(
-    store: MongoStore,
+    store: Store,
     runtime: Runtime,
     task_ids: Sequence[str],
     tenant_id: str | None,
@@ -135,11 +139,11 @@ def revoke_tasks(
 
 
 def _stopped_earlier(
-    store: MongoStore, task_ids: Sequence[str], tenant_id: str | None, revoked: Sequence[Revoked]
+    store: Store, task_ids: Sequence[str], tenant_id: str | None, revoked: Sequence[Revoked]
 ) -> list[Revoked]:
     """Return those of the tasks that an earlier stop has ended, because the tasks that they called may still run."""
     ended = _others(task_ids, revoked)
-    tenants = {task.tenant_id for task in store.results.tasks(ended, tenant_id)} if ended else ()
+    tenants = {task.tenant_id for task in store.part(MongoResults).tasks(ended, tenant_id)} if ended else ()
     return [
         Revoked(task.tenant_id, task.task_id, str(task.queue), claimed=False, dependents=tuple(task.dependent_tasks))
         for tenant in tenants
@@ -149,7 +153,7 @@ def _stopped_earlier(
 
 
 def _revoke(
-    store: MongoStore, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, **how: bool
+    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, **how: bool
 ) -> list[Revoked]:
     from outbox_core.subscriptions.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
@@ -167,12 +171,12 @@ def _revoke(
     others = _others(task_ids, revoked)
     _not_found.extend(others)
     if others:  # A canvas may reach them, or an operator retry them, at any later time.
-        store.unreached.keep_revoked([_key(task_id, tenant_id) for task_id in others])
+        store.part(MongoUnreached).keep_revoked([_key(task_id, tenant_id) for task_id in others])
     if others and may_have_workers(store):
         effects = store.group(_likely_tenants(tenants) if tenant_id is None else tenants).effects
         await_commit_or_polls(effects, runtime.clock, others)
         revoked += effects.revoke(others, **how)
-    for merged in set(merged_into(store.results, others, tenant_id).values()):
+    for merged in set(merged_into(store.part(MongoResults), others, tenant_id).values()):
         store.maintenance.remember_revoked([task_key(merged.tenant_id, merged.task_id)])
         unfinished = store.tenant(merged.tenant_id).effects.revoke([merged.task_id], **how)
         revoked += unfinished or cancel([merged.task_id], merged.tenant_id)
@@ -197,26 +201,26 @@ def _others(task_ids: Sequence[str], revoked: Sequence[Revoked]) -> list[str]:
     return sorted(set(task_ids).difference(task.task_id for task in revoked))
 
 
-def end_own_revoked(store: MongoStore, runtime: Runtime, calls: Sequence[NewTask]) -> None:
+def end_own_revoked(store: Store, runtime: Runtime, calls: Sequence[NewTask]) -> None:
     """End the delayed calls that this process has revoked before their commit. Never raises a store error."""
     if task_ids := list({call.task_id for call in calls}.intersection(_not_found.copy())):
         with suppress(OutboxError):  # The sweep ends them.
             _end_revoked(store, runtime, task_ids)
 
 
-def end_lately_revoked(store: MongoStore, runtime: Runtime) -> None:
+def end_lately_revoked(store: Store, runtime: Runtime) -> None:
     """End the delayed calls that any process has revoked before their commit."""
     keys = store.maintenance.revoked_within(LONGEST_TRANSACTION, _MAX_REMEMBERED)
     if task_ids := list({split_key(key)[-1] for key in keys}):
         _end_revoked(store, runtime, task_ids)
 
 
-def _end_revoked(store: MongoStore, runtime: Runtime, task_ids: Sequence[str]) -> None:
+def _end_revoked(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
     """A worker would drop these calls only when they are due, and they would hold their ordering keys until then.
 
     This also ends a call whose sender has read the early revocations just before its own was stored.
     """
-    waiting = [task for task in store.results.tasks(task_ids) if task.is_unfinished and not task.is_revoked]
+    waiting = [task for task in store.part(MongoResults).tasks(task_ids) if task.is_unfinished and not task.is_revoked]
     for tenant_id in {task.tenant_id for task in waiting}:
         effects = store.tenant(tenant_id).effects
         own = effects.relatives([task.task_id for task in waiting if task.tenant_id == tenant_id])
@@ -227,7 +231,7 @@ def _end_revoked(store: MongoStore, runtime: Runtime, task_ids: Sequence[str]) -
         revoke_tasks(store, runtime, sorted({task.task_id for task in revoked}), tenant_id)
 
 
-def await_polls_if_unknown(store: MongoStore, runtime: Runtime, task_ids: Sequence[str]) -> None:
+def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
     """Wait until every worker has read these revocations, if one may be of an uncommitted call of any tenant."""
     from outbox_core.subscriptions.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
 
@@ -235,7 +239,7 @@ def await_polls_if_unknown(store: MongoStore, runtime: Runtime, task_ids: Sequen
     has_tenants = task_ids and any(tenant_id != DEFAULT_TENANT for tenant_id in store.maintenance.tenants("", 2))
     if not has_tenants or not may_have_workers(store):
         return
-    if set(task_ids) - {task.task_id for task in store.results.tasks(task_ids)}:
+    if set(task_ids) - {task.task_id for task in store.part(MongoResults).tasks(task_ids)}:
         runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
 
 
@@ -245,24 +249,24 @@ def _likely_tenants(unfinished: Sequence[str]) -> list[str]:
     return list(tenants)[:_MAX_LIKELY_TENANTS]
 
 
-def _revoke_matches(
-    store: MongoStore, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None
-) -> list[Revoked]:
+def _revoke_matches(store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None) -> list[Revoked]:
     """Cancel the unfinished matches whose calls would have these ids."""
     call_ids = list(filter(may_be_call_id, task_ids))
     if not call_ids:
         return []
-    called = {task.task_id for task in store.results.tasks(call_ids, tenant_id)}
-    matches = store.search.matches([call_id for call_id in call_ids if call_id not in called], tenant_id)
+    called = {task.task_id for task in store.part(MongoResults).tasks(call_ids, tenant_id)}
+    matches = store.part(MongoSearch).matches([call_id for call_id in call_ids if call_id not in called], tenant_id)
     cancelled = [match for match in matches if match.is_unfinished and _cancel_match(store, runtime, match)]
     return [Revoked(match.tenant_id, match.task_id, match.queue.name, claimed=False) for match in cancelled]
 
 
-def _cancel_match(store: MongoStore, runtime: Runtime, match: StoredEffect) -> bool:
+def _cancel_match(store: Store, runtime: Runtime, match: StoredEffect) -> bool:
     tenant = store.tenant(match.tenant_id)
     request = operator_request("outbox", "its task was cancelled", runtime.entropy.token())
 
     def write(opened: OutboxTransaction) -> bool:
-        return bool(tenant.effects.cancel_matches(opened.transaction, [match.effect_id], request))
+        return bool(
+            tenant.part(MongoAdministeredEffects).cancel_matches(opened.transaction, [match.effect_id], request)
+        )
 
     return retry_transaction(tenant, runtime, write)

@@ -18,7 +18,7 @@ from outbox_core.tasks import framework
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.outbox_base import OutboxBase
 
 
@@ -54,7 +54,7 @@ def check_outside_transactions(outbox: OutboxBase, names: Iterable[str]) -> None
             outbox.runtime.checks.fail(Check.CALL_OUTSIDE_TRANSACTION, name, f"{name} is sent inside {block}")
 
 
-_obstacles: WeakKeyDictionary[MongoStore, dict[object, str]] = WeakKeyDictionary()
+_obstacles: WeakKeyDictionary[Store, dict[object, str]] = WeakKeyDictionary()
 
 
 def _obstacle(outbox: OutboxBase, session: Any) -> str:

@@ -22,13 +22,12 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.tasks.sending.same_arguments import Decode
 
 
 def reused_task_ids(
-    store: MongoStore, checks: Checks, calls: Sequence[NewTask], within: object, decode: Decode | None = None
+    store: Store, checks: Checks, calls: Sequence[NewTask], within: object, decode: Decode | None = None
 ) -> list[ReusedId]:
     """Return the dropped calls whose ids belong to other tasks, and keep those that have other arguments.
 
@@ -46,7 +45,7 @@ def reused_task_ids(
 
 
 def compare_duplicate(
-    store: MongoStore, checks: Checks, call: NewTask, stored: StoredEffect, within: object, decode: Decode | None
+    store: Store, checks: Checks, call: NewTask, stored: StoredEffect, within: object, decode: Decode | None
 ) -> ReusedId | None:
     """Return the reused id if a dropped call and the stored one differ in task or schema.
 
@@ -93,14 +92,14 @@ def _as_failed(call: NewTask) -> NewTask:
 
 
 def read_duplicates(
-    store: TenantStore, task_ids: Sequence[str], within: object, *, with_message: bool = False
+    store: Tenant, task_ids: Sequence[str], within: object, *, with_message: bool = False
 ) -> Sequence[StoredEffect]:
     """Read tasks as `within` sees them, which is an OutboxTransaction, a session or None."""
     with _joining(store, within) as transaction:
         return store.effects.relatives(task_ids, transaction, with_message=with_message)
 
 
-def _joining(store: TenantStore, within: object) -> AbstractContextManager[Transaction | None]:
+def _joining(store: Tenant, within: object) -> AbstractContextManager[Transaction | None]:
     if within is None:
         return nullcontext()
     return (

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
     Decode = Callable[[str], Mapping[str, Any]]
 
@@ -45,7 +45,7 @@ def with_first_arguments(call: NewTask) -> NewTask:
     return replace(call, trace={**call.trace, FIRST_ARGUMENTS: arguments_digest(call)})
 
 
-def is_other_call(store: MongoStore, call: NewTask, stored: StoredEffect, decode: Decode | None) -> bool:
+def is_other_call(store: Store, call: NewTask, stored: StoredEffect, decode: Decode | None) -> bool:
     """Return whether a call has other arguments than those with which the stored call of its id was made."""
     first = stored.trace_entry(FIRST_ARGUMENTS)
     if stored.is_erased or stored.debounce_key or first == arguments_digest(call):
@@ -59,7 +59,7 @@ def is_other_call(store: MongoStore, call: NewTask, stored: StoredEffect, decode
     return bool(first or not was_retried) and has_other_arguments(store, call, stored.message, decode)
 
 
-def has_other_arguments(store: MongoStore, call: NewTask, first_message: str, decode: Decode | None = None) -> bool:
+def has_other_arguments(store: Store, call: NewTask, first_message: str, decode: Decode | None = None) -> bool:
     """Return whether a call's arguments certainly differ from those in a message. Never raises.
 
     Without `decode`, only JSON is read, so no code of the application runs.
@@ -93,7 +93,7 @@ def has_other_value(text: str, first_text: str) -> bool:
         return False
 
 
-def _with_large_values(store: MongoStore, call: NewTask, messages: Sequence[str]) -> list[str]:
+def _with_large_values(store: Store, call: NewTask, messages: Sequence[str]) -> list[str]:
     """Put the chunks back into messages. A chunk's id is its hash, so those that the call carries are not read."""
     chunks = {chunk.chunk_id: chunk.text for chunk in call.chunks}
     if missing := {chunk_id for message in messages for chunk_id in chunk_ids(message)} - chunks.keys():

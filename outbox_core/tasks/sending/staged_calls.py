@@ -14,13 +14,15 @@ from outbox_core.engine.model.hints import hint_due, hint_tasks
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.errors import ContentionError, OutboxError
 from outbox_core.events.staged_events import EventRelay
+from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.tasks.sql.merged import copying_results, merged_into
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.engine.model.effect import NewTask
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 _log = logging.getLogger("outbox.relay")
@@ -29,21 +31,19 @@ _CONFLICT_WAIT_S = 0.02
 
 
 def relay_staged(
-    store: MongoStore, runtime: Runtime, keys: Collection[StagedKey], *, is_retry: bool = False
+    store: Store, runtime: Runtime, keys: Collection[StagedKey], *, is_retry: bool = False
 ) -> set[StagedKey]:
     """Complete one batch of these keys' work, and return the keys that need another. Raises TransientError."""
     more: set[StagedKey] = set()
     if tenant_ids := sorted(key.tenant_id for key in keys if not key.unique_key):
-        relay = EventRelay(store.group(tenant_ids).staged, store.tenant, runtime)
+        relay = EventRelay(store.group(tenant_ids).part(MongoStagedEvents), store.tenant, runtime)
         more |= set(map(StagedKey, relay.move(may_exist=is_retry)))
     if of_calls := [key for key in keys if key.unique_key]:
         more |= _merge_calls(store, runtime, of_calls)
     return more
 
 
-def _merge_calls(
-    store: MongoStore, runtime: Runtime, keys: Collection[StagedKey], *, wakes: bool = False
-) -> set[StagedKey]:
+def _merge_calls(store: Store, runtime: Runtime, keys: Collection[StagedKey], *, wakes: bool = False) -> set[StagedKey]:
     tenant_ids = sorted({key.tenant_id for key in keys})
     effects = store.group(tenant_ids).effects
     with store.tenant(tenant_ids[0]).transactions.begin() as transaction:
@@ -60,7 +60,7 @@ def _merge_calls(
     return set() if done.is_complete else set(keys)
 
 
-def confirm_results(store: MongoStore, runtime: Runtime, calls: Sequence[NewTask], results: Mapping[str, Any]) -> None:
+def confirm_results(store: Store, runtime: Runtime, calls: Sequence[NewTask], results: Mapping[str, Any]) -> None:
     """Merge committed calls whose results have got another task's id, and correct those whose task has started.
 
     The sender does this itself, because it could not learn later what a worker has decided. Never raises a store error.
@@ -74,14 +74,14 @@ def confirm_results(store: MongoStore, runtime: Runtime, calls: Sequence[NewTask
             except ContentionError:  # Another process is probably merging these calls too.
                 is_complete = False
                 runtime.clock.sleep(_CONFLICT_WAIT_S * runtime.entropy.jitter())
-            merged = merged_into(store.results, list(undecided), None)
+            merged = merged_into(store.part(MongoResults), list(undecided), None)
             for call_id in list(undecided if is_complete else merged):
                 del undecided[call_id]
                 results[call_id].id = merged[call_id].task_id if call_id in merged else call_id
                 results[call_id].duplicate = call_id in merged
 
 
-def unblock_and_relay(store: MongoStore, runtime: Runtime, tenant_ids: Sequence[str]) -> None:
+def unblock_and_relay(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> None:
     """Pass on the tenants' free ordering keys, and complete their staged work for about SLICE_TIME."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     effects = store.group(tenant_ids).effects

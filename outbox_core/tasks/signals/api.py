@@ -43,6 +43,7 @@ from outbox_core.tasks.sql.rows import (
     texts_of_keys,
 )
 from outbox_core.tasks.sql.waiting_rows import awaiting_relay
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
@@ -202,7 +203,7 @@ class SignalMethods(OutboxBase):
         waits = self._rows_wait(texts)
         if waits is False and unique_key and self._has_sql_calls:
             try:
-                has_other_ids = followed(self.store.results, effect.effect_id, effect.tenant_id) is not None
+                has_other_ids = followed(self.store.part(MongoResults), effect.effect_id, effect.tenant_id) is not None
                 return has_other_ids and self._sql_calls.has_row_older_than(overdue)
             except TransientError as error:  # The table may be missing, if the application has never used it.
                 return isinstance(error, UnreachableError)

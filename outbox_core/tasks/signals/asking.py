@@ -30,6 +30,7 @@ from outbox_core.tasks.signals.answer import Answer
 from outbox_core.tasks.signals.api import SignalMethods
 from outbox_core.tasks.signals.delivering import find_recipient
 from outbox_core.tasks.signals.entities import Signature, route_key, target_of
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -147,7 +148,7 @@ class _Question:
             send_signal()
         if not isinstance(target, str):
             self._route = route_key(target, self._signal_id)
-        task = self._task = self._find(Fetched(outbox.store.results))
+        task = self._task = self._find(Fetched(outbox.store.part(MongoResults)))
         if self._has_signal is False:
             if task is not None and task.revoked and not task.has_signal:
                 raise CallEndedError(f"task {task.task_id} has been cancelled, so it takes no signals")

@@ -45,16 +45,16 @@ from outbox_core.tasks.sending.reused import read_duplicates
 from outbox_core.tasks.sending.same_arguments import has_other_value
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.merged import followed
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.unstored import Waits, find_unstored
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.common.checks import Checks
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.engine.workflows.steps import Recipient
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
 
 _logger = logging.getLogger("outbox.run")
 
@@ -71,7 +71,7 @@ class InboxFullError(InvalidInputError):
 
 
 def send_signal(
-    store: MongoStore,
+    store: Store,
     runtime: Runtime,
     tenant_id: str | None,
     task_id: str,
@@ -138,7 +138,7 @@ def _turn(tenant_id: str, task_id: str, timeout_s: float) -> Iterator[None]:
             lock.release()
 
 
-def _keep_inbox_open(store: MongoStore, recipient: Recipient, signal: Signal) -> None:
+def _keep_inbox_open(store: Store, recipient: Recipient, signal: Signal) -> None:
     """Keep a run that has not seen a signal's stored delivery from closing the inbox, or raise if it has done so."""
     while not (recipient.has_signal or store.tenant(recipient.tenant_id).effects.keep_inbox_open(recipient)):
         recipient = find_recipient(store, recipient.tenant_id, recipient.task_id, signal.signal_id, None)
@@ -147,7 +147,7 @@ def _keep_inbox_open(store: MongoStore, recipient: Recipient, signal: Signal) ->
 
 
 def _send_to_canvas(
-    store: MongoStore, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object
+    store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object
 ) -> bool:
     """Store the delivery of a relayed signal whose task comes later in a canvas. Returns False if it does not."""
     for searched in tenants_to_search(task_id, tenant_id):
@@ -160,7 +160,7 @@ def _send_to_canvas(
     return False
 
 
-def _accepted(store: TenantStore, recipient: Recipient, signal: Signal, within: object) -> tuple[str, str] | None:
+def _accepted(store: Tenant, recipient: Recipient, signal: Signal, within: object) -> tuple[str, str] | None:
     """Return the name and the value in the stored call that delivers a signal with this id, if there is one."""
     calls = read_duplicates(store, [_delivery_to(recipient, signal).task_id], within, with_message=True)
     if not calls:
@@ -172,7 +172,7 @@ def _accepted(store: TenantStore, recipient: Recipient, signal: Signal, within: 
             return "", ""
 
 
-def _received(store: TenantStore, recipient: Recipient, signal: Signal) -> tuple[str, str]:
+def _received(store: Tenant, recipient: Recipient, signal: Signal) -> tuple[str, str]:
     """Return the name and the value of the task's signal with this id. A replaced task may keep only the name."""
     first_value = ""
     if recipient.signal_name == signal.name:
@@ -198,7 +198,7 @@ def _check_duplicate(
     return True if first_value else None
 
 
-def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Signal) -> bool:
+def deliver_signal(store: Tenant, checks: Checks, task_id: str, signal: Signal) -> bool:
     """Store a signal whose transaction has committed. Returns False if there is no task. Safe to repeat."""
     recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
     if recipient is not None and recipient.has_signal:
@@ -215,12 +215,12 @@ def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Sig
     return True
 
 
-def undelivered_signals(store: TenantStore, task_id: str, *other_keys: str) -> int:
+def undelivered_signals(store: Tenant, task_id: str, *other_keys: str) -> int:
     """Count the committed signals that are not in the task's effect yet, with those under other ordering keys."""
     return store.effects.count_in_key(_delivery_key(task_id).name, *other_keys)
 
 
-def find_recipient(store: MongoStore, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
+def find_recipient(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
     """Find a task in the given tenant, or else in the first of those that the sender may mean."""
     for searched in tenants_to_search(task_id, tenant_id):
         if recipient := _find_in(store, searched, task_id, signal_id, within):
@@ -228,9 +228,7 @@ def find_recipient(store: MongoStore, tenant_id: str | None, task_id: str, signa
     raise EffectNotFoundError(f"there is no task {task_id}")
 
 
-def _find_in(
-    store: MongoStore, tenant_id: str | None, task_id: str, signal_id: str, within: object
-) -> Recipient | None:
+def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient | None:
     """Find a task in the given tenant, or else in the current one or the only one that has it."""
     tenant = store.tenant(tenant_id or current_tenant.get())
     read = partial(tenant.effects.recipient, task_id, signal_id=signal_id)
@@ -241,11 +239,11 @@ def _find_in(
         with tenant.transactions.adopt(within) as transaction:
             recipient = read(transaction)
     if recipient is None and tenant_id is None:
-        owners = [task.tenant_id for task in store.results.tasks([task_id], latest=True)]
+        owners = [task.tenant_id for task in store.part(MongoResults).tasks([task_id], latest=True)]
         if len(owners) > 1:
             raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
         recipient = store.tenant(owners[0]).effects.recipient(task_id, signal_id=signal_id) if owners else None
-    if recipient is None and (merged := followed(store.results, task_id, tenant_id)):
+    if recipient is None and (merged := followed(store.part(MongoResults), task_id, tenant_id)):
         recipient = store.tenant(merged.tenant_id).effects.recipient(merged.task_id, signal_id=signal_id)
     return recipient
 
@@ -270,7 +268,7 @@ def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) ->
         )
 
 
-def _write(store: TenantStore, recipient: Recipient, signal: Signal) -> None:
+def _write(store: Tenant, recipient: Recipient, signal: Signal) -> None:
     if not store.effects.deliver(recipient, signal):
         raise ContentionError(f"task {recipient.task_id} changed while a signal was being stored")
 

@@ -31,9 +31,10 @@ from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sending.unique import expect_merge
 from outbox_core.tasks.signals.delivering import headers_of, send_signal
 from outbox_core.tasks.sql.rows import encode_row
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.engine.workflows.steps import Signal
     from outbox_core.feature_runtime import Runtime
 
@@ -106,7 +107,7 @@ def route_key(call: NewTask, signal_id: str) -> str:
 
 
 def send_to_entity(
-    store: MongoStore, runtime: Runtime, call: NewTask, signal: Signal, *, may_repeat: bool, is_late: bool = False
+    store: Store, runtime: Runtime, call: NewTask, signal: Signal, *, may_repeat: bool, is_late: bool = False
 ) -> bool | None:
     """Like `send_signal`, for an entity. Raises CallEndedError while its call is ending, or its undos are running.
 
@@ -115,7 +116,11 @@ def send_to_entity(
     effects = store.tenant(call.tenant_id).effects
 
     def reroute(old_id: str, new_id: str) -> str:
-        return store.results.swap(route_key(call, signal.signal_id), old_id, new_id, DONE_TTL) if may_repeat else new_id
+        return (
+            store.part(MongoResults).swap(route_key(call, signal.signal_id), old_id, new_id, DONE_TTL)
+            if may_repeat
+            else new_id
+        )
 
     running_id = effects.unique_task(unique_of(call).key)
     wanted_id = running_id or call.task_id

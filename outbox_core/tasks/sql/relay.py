@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import logging
 import time
+from copy import copy
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -53,9 +54,9 @@ from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from outbox_core.common.transactions import Transactions
     from outbox_core.engine.model.effect import Enqueued
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.mongo.relay_session import TransactionsWithRelays
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.sql.rows import SqlCalls, TakenRows
@@ -84,7 +85,7 @@ class _Batch(NamedTuple):
 class Relay:
     """One worker's relay. The table lets one at a time take rows, which keeps them in order."""
 
-    def __init__(self, calls: SqlCalls, store: MongoStore, runtime: Runtime) -> None:
+    def __init__(self, calls: SqlCalls, store: Store, runtime: Runtime) -> None:
         self._calls = calls
         self._store = store
         self._runtime = runtime
@@ -167,7 +168,7 @@ class Relay:
         return self._failures[1] >= _MAX_FAILURES
 
 
-def set_aside(store: MongoStore, runtime: Runtime, row: SqlRow, error: Exception, queue: str = "") -> None:
+def set_aside(store: Store, runtime: Runtime, row: SqlRow, error: Exception, queue: str = "") -> None:
     """Keep a row that cannot be stored in a call of `RELAY`, which tries again and then fails with the cause."""
     task_id = f"relay:{row.row_id}:{sha256(row.payload.encode()).hexdigest()[:16]}"
     args = [row.age.total_seconds(), packed(row.payload)]
@@ -219,7 +220,7 @@ def row_set_aside(age_s: float, text: str, waited: timedelta) -> SqlRow:
     return SqlRow(0, unpacked(text), timedelta(seconds=age_s) + waited)
 
 
-def store_set_aside(store: MongoStore, runtime: Runtime, row: SqlRow) -> None:
+def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
     """Store the row of a call of `RELAY`. Raises RetryLater, or a DefinitiveError for its dead letter."""
     try:
         store_rows(store, runtime, [row])
@@ -232,7 +233,7 @@ def store_set_aside(store: MongoStore, runtime: Runtime, row: SqlRow) -> None:
         ) from None
 
 
-def store_rows(store: MongoStore, runtime: Runtime, rows: Sequence[SqlRow], hold: Hold | None = None) -> None:
+def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow], hold: Hold | None = None) -> None:
     """Store rows in their order. Safe to repeat.
 
     Only a single row is tried again after a TransientError, and with a `hold` not if a document is locked.
@@ -241,7 +242,8 @@ def store_rows(store: MongoStore, runtime: Runtime, rows: Sequence[SqlRow], hold
         runtime = replace(runtime, limits=replace(runtime.limits, max_event_bytes=EVENT_BYTES_CEILING))
     tenant = store.tenant(DEFAULT_TENANT)
     if hold is not None:
-        tenant = replace(tenant, transactions=cast("Transactions", hold))  # Only `begin` is used.
+        tenant = copy(tenant)
+        tenant.transactions = cast("TransactionsWithRelays", hold)  # Only `begin` is used.
     for contents in _transactions(list(_contents(store, rows))):
         write = partial(_write, store, runtime, contents)
         try:
@@ -255,7 +257,7 @@ def store_rows(store: MongoStore, runtime: Runtime, rows: Sequence[SqlRow], hold
         _revoke_late(store, runtime, added)
 
 
-def _contents(store: MongoStore, rows: Sequence[SqlRow]) -> Iterator[Content]:
+def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
     """Store the chunks that rows carry, and yield the rest.
 
     Each call gets its time on MongoDB's clock, because only a later revocation applies to it. So does each
@@ -283,7 +285,7 @@ def _contents(store: MongoStore, rows: Sequence[SqlRow]) -> Iterator[Content]:
             yield list(map(with_time_sent, calls))
 
 
-def _held_row(store: MongoStore, call: NewTask) -> str | None:
+def _held_row(store: Store, call: NewTask) -> str | None:
     """Return the row in a large call of `RELAY`, unless its chunks wait in tasks that an earlier release stored."""
     if call.bot_id != RELAY or not is_large(call.message):
         return None
@@ -294,7 +296,7 @@ def _held_row(store: MongoStore, call: NewTask) -> str | None:
     return unpacked(joined(json.loads(call.message), texts, json.loads)["args"][1])
 
 
-def _keep_chunks(store: MongoStore, row: SqlRow) -> None:
+def _keep_chunks(store: Store, row: SqlRow) -> None:
     """Keep the chunks of a row that is set aside, because no task lists them yet."""
     try:
         content = decode_row(row.payload, row.age)
@@ -339,7 +341,7 @@ def _repeats(call: NewTask, first: NewTask | None) -> bool:
 
 
 def _write(
-    store: MongoStore, runtime: Runtime, contents: Sequence[Content], opened: OutboxTransaction
+    store: Store, runtime: Runtime, contents: Sequence[Content], opened: OutboxTransaction
 ) -> list[tuple[NewTask, str]]:
     """Returns each call that was not stored before, with the id of the task that runs for it."""
     added: list[tuple[NewTask, str]] = []
@@ -366,9 +368,7 @@ def _write(
     return added
 
 
-def enqueue_relayed(
-    store: MongoStore, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction
-) -> Enqueued:
+def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction) -> Enqueued:
     """Store calls whose senders have their ids already. The caller checks the duplicates."""
     effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
     stored = effects.enqueue(calls, opened.transaction)
@@ -381,7 +381,7 @@ def enqueue_relayed(
     return stored
 
 
-def _revoke_late(store: MongoStore, runtime: Runtime, added: Sequence[tuple[NewTask, str]]) -> None:
+def _revoke_late(store: Store, runtime: Runtime, added: Sequence[tuple[NewTask, str]]) -> None:
     """Apply the revocations that were made during the transaction, and so found no task."""
     keys = [key for call, _ in added for key in call.revocation_keys()]
     revocations = store.maintenance.revoked(keys) if keys else {}

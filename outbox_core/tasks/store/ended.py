@@ -25,9 +25,8 @@ from outbox_core.tasks.store.erased_codec import ERASED_MESSAGE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from pymongo.database import Database
-
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import Tenant
 
     Document = Mapping[str, Any]
 
@@ -69,9 +68,9 @@ ERASE = {
 class TaskCollections:
     """One tenant's tasks and chords."""
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._tenant = tenant_id
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._database = tenant.database.with_options(codec_options=TOLERANT)
         self._effects = self._database[EFFECTS]
         self._chords = self._database[CHORDS]
 

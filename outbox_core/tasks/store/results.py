@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from datetime import timedelta
 
-    from pymongo.database import Database
+    from outbox_core.engine.store.store import Store
 
 
 class MongoResults:
@@ -40,10 +40,10 @@ class MongoResults:
     A `ResultStore` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
         self._latest = self._database.with_options(read_concern=LOCAL)
-        self._matches = MongoMatches(database)
+        self._matches = MongoMatches(store.database)
 
     def tasks(
         self, task_ids: Sequence[str], tenant_id: str | None = None, *, latest: bool = False

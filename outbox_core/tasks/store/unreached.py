@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from pymongo import UpdateOne
 
@@ -23,7 +23,7 @@ from outbox_core.engine.workflows.store.chords_codec import CHORDS
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from pymongo.database import Database
+    from outbox_core.engine.store.store import Store
 
 _REVIEW_GAP = timedelta(days=30)
 _OPEN = {"kind": TASK, "state": {"$in": [state.value for state in (*UNFINISHED, State.FAILED)]}}
@@ -35,8 +35,8 @@ class MongoUnreached:
     An `UnreachedStore` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
 
     def holders(self) -> Sequence[StoredEffect]:
         """Return the unfinished and failed calls of STORE_CALLS, which hold the later members of wide groups."""

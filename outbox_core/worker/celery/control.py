@@ -24,6 +24,7 @@ from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.tasks.revoking.owners import Target, find_owners, is_generated, shared_id_text
 from outbox_core.tasks.revoking.stopping import revoke_targets, valid_task_ids
 from outbox_core.tasks.sending.notices import STORED, STORED_IDS
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.task import is_durable
 from outbox_core.worker.celery.internals.consumer import wrap_command
 from outbox_core.worker.celery.request import EffectRequest
@@ -160,7 +161,7 @@ def _query_task(original: Callable[..., Any], state: Any, **options: Any) -> Any
 def _read_scheduled_by_id(outbox: Outbox, queues: Sequence[str], task_ids: Sequence[str]) -> Sequence[StoredEffect]:
     store = outbox.store
     now = store.maintenance.estimated_now()
-    tasks = rows_by_id(store, [task.effect_id for task in store.results.tasks(task_ids)])
+    tasks = rows_by_id(store, [task.effect_id for task in store.part(MongoResults).tasks(task_ids)])
     waiting = [task for task in tasks if task.state in {State.PENDING, State.BLOCKED} and not task.is_revoked]
     return [task for task in waiting if task.queue.name in queues and (task.not_before or EPOCH) > now]
 

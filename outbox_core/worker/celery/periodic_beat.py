@@ -14,6 +14,7 @@ from outbox_core.engine.model.workers import GONE_AFTER, RECORD_INTERVAL
 from outbox_core.engine.run.loop import POLL_S, Loop
 from outbox_core.tasks.periodic.entries import entry_key, entry_name, read_entries
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT, Entries, Firing
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import HIDDEN, beat_key, digest
 from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.worker.celery.internals.beat import wrap_sending, wrap_tick
@@ -128,7 +129,7 @@ class PeriodicBeat:
 
     def _record(self) -> None:
         """Tell `doctor` which entries depend on beat."""
-        schedules = self._outbox.store.task_schedules
+        schedules = self._outbox.store.part(MongoTaskSchedules)
         key = beat_key(self._entries.app)
         values = {**HIDDEN, "sent_by_beat": sorted(self._sent)[:_MAX_LISTED], "fired_by_beat": _names(self._own)}
         if values != self._recorded and not schedules.update([({"_id": key}, values)]):

@@ -27,15 +27,15 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewEffect
     from outbox_core.engine.run.pool import Duties, Pool
     from outbox_core.engine.store.effects import MongoEffectStore
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import Undrained
+    from outbox_core.subscriptions.store.group import Undrained
 
 
 class DirectLaunches:
     """Inserts a drain's effects. Those that start here need no claim, and no second read of their events."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime, pool: Pool, dispatcher: Dispatcher) -> None:
+    def __init__(self, store: Store, runtime: Runtime, pool: Pool, dispatcher: Dispatcher) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool

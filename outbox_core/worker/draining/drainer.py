@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.announcing import Announcing
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.worker.draining.direct import DirectLaunches
 
@@ -52,7 +52,7 @@ class Drainer:
 
     def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
-        store: MongoStore,
+        store: Store,
         announcing: Announcing,
         runtime: Runtime,
         held: HeldJobs,

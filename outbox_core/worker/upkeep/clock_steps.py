@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE, Timed
 from outbox_core.errors import AccessDeniedError, TransientError
+from outbox_core.operations.health.store.future_times import MongoFutureTimes
 from outbox_core.tasks.periodic.rewinding import rewinding
+from outbox_core.tasks.periodic.store import MongoTaskSchedules
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 _log = logging.getLogger("outbox.repair")
@@ -37,7 +39,7 @@ class ClockSteps:
     correction of one that was killed.
     """
 
-    def __init__(self, store: MongoStore, runtime: Runtime) -> None:
+    def __init__(self, store: Store, runtime: Runtime) -> None:
         self._store = store
         self._runtime = runtime
         self._offset_s = -math.inf
@@ -92,12 +94,12 @@ class ClockSteps:
 
     def _correct(self, kind: Timed, *, is_after_step: bool) -> int:
         now = self._store.maintenance.now()
-        return self._store.future_times.correct(kind, now, now - _UNNOTICED if is_after_step else None)
+        return self._store.part(MongoFutureTimes).correct(kind, now, now - _UNNOTICED if is_after_step else None)
 
     def _wake_lines(self) -> int:
         if not self._lines_are_late:
             return 0
-        woken = self._store.future_times.wake_lines(self._store.maintenance.now())
+        woken = self._store.part(MongoFutureTimes).wake_lines(self._store.maintenance.now())
         self._lines_are_late = False
         return woken
 
@@ -117,7 +119,7 @@ class ClockSteps:
         if self._schedules_after is not None:
             return
         if not self._needs_pass:
-            sample = self._store.future_times.sample_schedules()
+            sample = self._store.part(MongoFutureTimes).sample_schedules()
             now = self._store.maintenance.now()
             if not any(rewinding(document, now, "") for document in sample):
                 return
@@ -126,7 +128,7 @@ class ClockSteps:
 
     def _continue_pass(self) -> int:
         runtime = self._runtime
-        schedules = self._store.task_schedules
+        schedules = self._store.part(MongoTaskSchedules)
         deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
         corrected = 0
         while self._schedules_after is not None and runtime.clock.monotonic() < deadline:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.polled import DueSchedule, Polled
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.run.pool import Pool
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.firing import Entries
 
@@ -47,7 +47,7 @@ class Scheduler:
     A second one fires the entries with `computed` arguments, so that slow user code delays no other schedule.
     """
 
-    def __init__(self, store: MongoStore, runtime: Runtime, entries: Entries, *, computed: bool = False) -> None:
+    def __init__(self, store: Store, runtime: Runtime, entries: Entries, *, computed: bool = False) -> None:
         self._store = store
         self._runtime = runtime
         self._computed = computed

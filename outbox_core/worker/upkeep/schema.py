@@ -11,7 +11,9 @@ from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxErro
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.observers.store.protocols import LifecycleDatabase
+    from outbox_core.observers.postgres.store import PostgresMaintenance
+    from outbox_core.schema.steps import MongoSchema
+
 
 _RETRY_S = 5.0
 _REBUILD_S = 60.0
@@ -20,12 +22,12 @@ _REBUILD_S = 60.0
 _log = logging.getLogger("outbox.schema")
 
 
-def schema_completion_loop(database: LifecycleDatabase) -> Loop:
+def schema_completion_loop(schema: MongoSchema | PostgresMaintenance) -> Loop:
     """Return a loop that applies a database's remaining steps, and then ends."""
 
     def apply() -> float:
         try:
-            if steps := database.maintenance.ensure_schema():
+            if steps := schema.ensure_schema():
                 _log.info("schema steps applied in the background: %s", ", ".join(steps))
         except UnreachableError:  # The worker's other threads report an outage.
             return _RETRY_S
@@ -41,13 +43,13 @@ def schema_completion_loop(database: LifecycleDatabase) -> Loop:
     return loop
 
 
-def after_step(database: LifecycleDatabase, name: str, work: Callable[[], float]) -> Callable[[], float]:
+def after_step(schema: MongoSchema, name: str, work: Callable[[], float]) -> Callable[[], float]:
     """Return a loop's step that does no `work` until the schema step `name` has been applied by any process."""
     is_applied = False
 
     def step() -> float:
         nonlocal is_applied
-        is_applied = is_applied or name not in database.maintenance.pending_schema()
+        is_applied = is_applied or name not in schema.pending_schema()
         return work() if is_applied else _RETRY_S
 
     return step

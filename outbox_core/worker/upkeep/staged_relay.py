@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.keys.staged import StagedKey
     from outbox_core.engine.run.pool import Pool
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 _log = logging.getLogger("outbox.relay")
@@ -33,7 +33,7 @@ _FIRST_BACKOFF_S = 0.02
 class StagedRelay:
     """Keys share their commands. One that has failed or has a backlog is served alone, and delays no other."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime, pool: Pool, peers: Peers) -> None:
+    def __init__(self, store: Store, runtime: Runtime, pool: Pool, peers: Peers) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.operations.tasks.sweeping import PAGE, sweep_tasks
+from outbox_core.schema.steps import MongoSchema
 
 if TYPE_CHECKING:
     from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.store.polling import Polling
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
 
 _STEP = "deadlines"
@@ -26,7 +27,7 @@ _SEARCH_COST = 20
 class Sweeper:
     """Sweeps when a poll has found tasks or, until the schema has the indexes that polls need, at intervals."""
 
-    def __init__(self, store: MongoStore, runtime: Runtime, polling: Polling) -> None:
+    def __init__(self, store: Store, runtime: Runtime, polling: Polling) -> None:
         self._store = store
         self._runtime = runtime
         self._polling = polling
@@ -44,7 +45,7 @@ class Sweeper:
         if self._runtime.stopping():
             return IDLE
         if not self._polling.checks_sweep:
-            if _STEP in self._store.maintenance.pending_schema():
+            if _STEP in self._store.part(MongoSchema).pending_schema():
                 return self._search()
             self._polling.checks_sweep = True
         if not (self._is_needed and self._store.maintenance.tick_due(_STEP, _GAP)):

@@ -13,15 +13,15 @@ from outbox_core.tasks.values.encoding import decode_value
 from outbox_core.workflows.calls import is_group_call
 
 if TYPE_CHECKING:
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.engine.workflows.chord_writes import Shape
     from outbox_core.engine.workflows.steps import Undo, Workflow
-    from outbox_core.store import TenantStore
 
 
 class UndoSignatures:
     """The undos of one task. `serializer` is that task's."""
 
-    def __init__(self, app: Any, store: TenantStore, workflow: Workflow, serializer: str) -> None:
+    def __init__(self, app: Any, store: Tenant, workflow: Workflow, serializer: str) -> None:
         self._app = app
         self._store = store
         self._workflow = workflow

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.claimed import ClaimedTask
 
@@ -48,7 +48,7 @@ def have_calls_ended(run: ClaimedTask, task: StoredEffect) -> bool:
     return have_ended
 
 
-def have_stopped_calls_ended(store: MongoStore, run: ClaimedTask, task: StoredEffect) -> bool:
+def have_stopped_calls_ended(store: Store, run: ClaimedTask, task: StoredEffect) -> bool:
     """Like `have_calls_ended`, for a task that is not undone itself. Only the tasks that its stop reaches count."""
     read = run.store.effects.relatives
     called = list(awaited_tasks(read, task))

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 SECOND = timedelta(seconds=1)
 
@@ -14,5 +15,7 @@ def terminate(outbox, task_id, operation="first"):
     return retry_transaction(
         store,
         outbox.runtime,
-        lambda opened: store.effects.terminate(opened.transaction, f"default|#task|{task_id}", request),
+        lambda opened: store.part(MongoAdministeredEffects).terminate(
+            opened.transaction, f"default|#task|{task_id}", request
+        ),
     )

@@ -24,6 +24,7 @@ from outbox_core.engine.store.announcing import Inserted, Watched
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.finding import WorkFinder
 from outbox_core.errors import TransientError
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.subscriptions.drain import drain_group, drain_tenant
 from outbox_core.subscriptions.pausing import pause_work, resume_work
 from outbox_core.subscriptions.subscribing import add_subscription
@@ -302,7 +303,7 @@ def test_a_drain_claims_nothing_ahead_of_a_backlog_or_under_a_pause(mongo_harnes
     if obstacle == "backlog":
         worker.send(call("earlier"))
     else:
-        mongo_harness.store.pauses.pause(Scope(PauseKind.BOT, "", "bot"), request("pause"))
+        mongo_harness.store.part(MongoPauses).pause(Scope(PauseKind.BOT, "", "bot"), request("pause"))
     worker.drain()
     assert (worker.jobs, states(mongo_harness)) == ([], [("pending" if obstacle == "backlog" else "paused", 0)])
 

@@ -24,6 +24,7 @@ from outbox_core.engine.run.jobs import run_effect
 from outbox_core.engine.run.pool import Duties
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.settle.settler import Settler
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from tests.stores.mongo.profiling import profiled
 
@@ -81,7 +82,7 @@ def test_a_shared_claim_skips_paused_and_unnamed_tenants(harness):
     tenants, worker = ["a", "b", "bot-paused", "paused", "unnamed"], Worker(harness, 8)
     enqueue_tasks(harness.store, worker.runtime, [call(tenant) for tenant in tenants])
     for scope in (Scope(PauseKind.TENANT, "paused"), Scope(PauseKind.BOT, "bot-paused", "task")):
-        harness.store.pauses.pause(scope, OperatorRequest(by="me", why="test", operation="o"))
+        harness.store.part(MongoPauses).pause(scope, OperatorRequest(by="me", why="test", operation="o"))
     worker.claimer.planner._due.add("", tenants[:-1])
     worker.work()
     states = [harness.row(f"{tenant}|#task|t")["state"] for tenant in tenants]

@@ -15,6 +15,7 @@ from pymongo.monitoring import CommandListener
 
 from outbox_core import ContentionError
 from outbox_core.engine.keys.store.staged_codec import decode_staged_call
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.subscriptions.drain import Step, drain_batch
 from outbox_core.tasks.sending.staged_calls import relay_staged
 from tests.engine.keys.site import Site
@@ -97,7 +98,7 @@ def test_fifty_concurrent_transactions_commit_at_once_and_keep_their_order(app, 
     app.outbox.drain_tenant("default")
     site.work()
     assert [run for run in site.runs if len(run) == 2] == [("shared", "last")]
-    events = [entry.attributes.type for entry in app.outbox.tenant("default").log.read_after(0, 999)]
+    events = [entry.attributes.type for entry in app.outbox.tenant("default").part(MongoEventLog).read_after(0, 999)]
     for names in (events, [run[0] for run in site.runs if len(run) == 1]):
         assert len(names) == len(set(names)) == 101
         assert all(names.index(f"{number}a") < names.index(f"{number}b") for number in range(50))

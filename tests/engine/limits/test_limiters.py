@@ -9,6 +9,7 @@ import pytest
 from outbox_core import DefinitiveError
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.operations.upkeep.ticks import dispatch_slices
 from tests.engine.world import LIMITED, World, first_letter, use_limiter
 from tests.harness.faults import Death, Fault, FaultyStore, When
@@ -106,7 +107,7 @@ def test_tenants_take_turns_and_a_paused_one_is_skipped(world):
     world.define(concurrency=1)
     for tenant in ("acme", "idle", "other"):
         world.append(" ".join(f"{tenant[0]}{number}" for number in range(3)), tenant)
-    world.store.pauses.pause(Scope(PauseKind.TENANT, "idle"), operator_request("me", "test", "operation"))
+    world.store.part(MongoPauses).pause(Scope(PauseKind.TENANT, "idle"), operator_request("me", "test", "operation"))
     assert "".join(one[0] for one in world.work()) == "aoaoao"
 
 

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from benchmarks.measuring import commands
+from outbox_core.engine.store.audit import MongoAuditLog
 from tests.tasks.limited import BURST, CONCURRENCY, RATE, QuotaApi, ledger, prepared
 from tests.waiting import wait_until
 
@@ -145,7 +146,7 @@ def test_an_operators_changes_apply_within_two_seconds(deploy):
     assert (5 <= count <= 7, first < 2) == (True, True)
     assert [list(reply.values())[0].keys() for reply in replies] == [{"ok"}] * 4  # noqa: RUF015 - one item
     assert starts_after(lambda: outbox.reset_limit("paced", **WHO))[0] >= 0.9 * 3 * RATE
-    codes = [one.code for one in outbox.tenant("default").audit.rows(subject="paced")]
+    codes = [one.code for one in outbox.tenant("default").part(MongoAuditLog).rows(subject="paced")]
     assert codes == ["limit:reset", "limit:set", "limit:set", "limit:released", "limit:held"]
     (reply,) = shop.app.control.rate_limit("free", "fast", reply=True, limit=1, timeout=9)
     assert "is not a rate above 0" in str(reply)

@@ -15,6 +15,7 @@ from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import TransientError
+from outbox_core.events.store.pauses import MongoPauses
 from tests.engine.limits.keyed import Keyed, by_key
 from tests.harness.faults import Death, Fault, FaultyStore, When
 
@@ -139,7 +140,7 @@ def test_a_paused_tenant_does_not_block_a_key(hourly):
     hourly.run("fetch")
     other = hourly.put("fetch", tenant="other", hosts="busy")
     hourly.run("fetch")
-    hourly.store.pauses.pause(Scope(PauseKind.TENANT, "acme"), operator_request("me", "test", "operation"))
+    hourly.store.part(MongoPauses).pause(Scope(PauseKind.TENANT, "acme"), operator_request("me", "test", "operation"))
     hourly.harness.advance(HOUR + MINUTE)
     assert hourly.run("fetch") == other
 

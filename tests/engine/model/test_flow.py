@@ -11,6 +11,7 @@ from outbox_core import ConfigurationError, InvalidInputError, Outbox, bot
 from outbox_core import handlers as bots
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.subscriptions import Subscription
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.upkeep.ticks import dispatch_slices
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import STANDARD_BACKOFF
@@ -155,4 +156,4 @@ def test_the_due_backlog_counts_only_what_more_workers_would_start(world):
         world.append(f"{name}1 {name}2")
     world.define()
     world.append("later", "other", delay=HOUR)
-    assert world.store.metrics.read(5).due == {"": 2, "slow": 1}
+    assert world.store.part(MongoMetricsStore).read(5).due == {"": 2, "slow": 1}

@@ -35,6 +35,7 @@ from outbox_core.errors import (
     UnstorableRowError,
     WriteConflictError,
 )
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
 from tests.cluster.failpoints import NETWORK_ERROR, failing, refused, write_concern_error
 from tests.cluster.proxy import Proxy, ProxyThread
@@ -210,7 +211,7 @@ def test_a_commit_is_sent_again_whatever_it_was_refused_with_since_it_may_have_h
     with failing(mongo_harness.database.client, ["commitTransaction"], {**data, "errorLabels": []}, times=2):
         run_in_transaction(store, mongo_harness.runtime(), body)
     assert bodies == [1]
-    assert store.log.find(["a"]) == {"a": 1}
+    assert store.part(MongoEventLog).find(["a"]) == {"a": 1}
 
 
 def without_sessions(client):

@@ -8,12 +8,15 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
 from outbox_core.operations.upkeep.ticks import dispatch_slices, repair_undrained
 from outbox_core.subscriptions.pausing import pause_work, resume_work
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import materialize, said, subscription
 from tests.harness.faults import with_calls
@@ -40,7 +43,7 @@ def go_on(harness: Harness, runtime: Runtime) -> int:
 
 
 def labels(harness: Harness) -> tuple[str, ...]:
-    return harness.acme.cards.get("c1").labels
+    return harness.acme.part(MongoCards).get("c1").labels
 
 
 def armed(harness: Harness) -> None:
@@ -48,7 +51,7 @@ def armed(harness: Harness) -> None:
     rule = subscription("s", sources=("board",), labels=("go",), consume_labels=("go",))
     add_subscription(harness.acme, rule)
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.cards.put(Card(tenant_id=ACME, card_id="c1", labels=("go", "keep")), transaction)
+        harness.acme.part(MongoCards).put(Card(tenant_id=ACME, card_id="c1", labels=("go", "keep")), transaction)
         transaction.commit()
     append(harness.acme, harness.runtime(), "e1", source="board", subject="c1", labels=("go", "keep"))
 
@@ -86,7 +89,7 @@ def test_a_pause_holds_the_effects_of_a_claimed_batch_that_are_not_yet_read_and_
     run_whole(harness.acme, runtime)
     assert ran
     assert len(ran) <= 2
-    counts = harness.acme.effects.counts()
+    counts = harness.acme.part(MongoAdministeredEffects).counts()
     assert counts["paused"] == 6 - len(ran)
     assert {row["attempts"] for row in harness.raw("trigger_effects", state="paused")} == {0}
     go_on(harness, runtime)
@@ -158,7 +161,7 @@ def test_a_subscription_that_is_removed_while_it_is_paused_and_made_again_is_sti
     runtime = harness.runtime({"bot": lambda run: ran.append(run.effect_id)})
     add_subscription(harness.acme, subscription("s"))
     hold(harness, runtime)
-    assert harness.acme.subscriptions.remove("s")
+    assert harness.acme.part(MongoSubscriptions).remove("s")
     add_subscription(harness.acme, subscription("s"))
     append(harness.acme, runtime, "e1")
     drain_whole(harness.acme, runtime)
@@ -193,12 +196,12 @@ def test_a_paused_subscription_may_be_replaced_and_its_effects_are_kept_meanwhil
     assert pause_work(harness.store, runtime, scope, said("a typo in its template"))
     append(harness.acme, runtime, "e2")
     drain_whole(harness.acme, runtime)
-    assert harness.acme.subscriptions.remove("s")
+    assert harness.acme.part(MongoSubscriptions).remove("s")
     all_ticks(harness, runtime)
-    assert (harness.acme.effects.counts(), ran) == ({"paused": 2}, [])
+    assert (harness.acme.part(MongoAdministeredEffects).counts(), ran) == ({"paused": 2}, [])
     add_subscription(harness.acme, subscription("s", vars={"template": "mended"}))
     all_ticks(harness, runtime)
-    assert (harness.acme.effects.counts(), ran) == ({"paused": 2}, [])
+    assert (harness.acme.part(MongoAdministeredEffects).counts(), ran) == ({"paused": 2}, [])
     assert resume_work(harness.store, runtime, scope, said()).rows == 2
     run_whole(harness.acme, runtime)
     assert sorted(ran) == ["acme|e1|s", "acme|e2|s"]
@@ -211,7 +214,7 @@ def test_paused_effects_are_dropped_on_resume_if_their_subscription_was_removed(
     hold(harness, runtime)
     append(harness.acme, runtime, "e1")
     drain_whole(harness.acme, runtime)
-    harness.acme.subscriptions.remove("s")
+    harness.acme.part(MongoSubscriptions).remove("s")
     all_ticks(harness, runtime)
     assert harness.row("acme|e1|s")["state"] == "paused"
     assert go_on(harness, runtime) == 1
@@ -237,4 +240,4 @@ def test_due_effects_of_a_paused_subscription_do_not_block_another(harness: Harn
         claims += report.claimed
     assert (claims <= 4, ran) == (True, ["acme|e1|t"])
     run_whole(harness.acme, runtime)
-    assert harness.acme.effects.counts() == {"done:delivered": 1, "paused": 1_001}
+    assert harness.acme.part(MongoAdministeredEffects).counts() == {"done:delivered": 1, "paused": 1_001}

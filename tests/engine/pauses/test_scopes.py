@@ -10,10 +10,13 @@ import pytest
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import ConsumerNotFoundError, InvalidInputError, SubscriptionNotFoundError
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.subscriptions import pausing as release_paused
 from outbox_core.subscriptions.pausing import pause_work, resume_work
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import said, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at, with_calls
@@ -63,7 +66,7 @@ def ticks(harness: Harness, runtime: Runtime) -> None:
 
 
 def states(harness: Harness) -> dict[str, int]:
-    return {state: count for state, count in harness.acme.effects.counts().items() if count}
+    return {state: count for state, count in harness.acme.part(MongoAdministeredEffects).counts().items() if count}
 
 
 def test_a_paused_tenant_is_neither_drained_nor_claimed_from(harness: Harness, runs: Runs) -> None:
@@ -90,7 +93,7 @@ def test_a_paused_tenant_is_neither_drained_nor_claimed_from(harness: Harness, r
 def test_a_resumed_tenant_whose_hints_are_lost_is_found_by_the_ticks(harness: Harness, runs: Runs) -> None:
     pause_work(harness.store, runs.runtime, TENANT, said())
     append(harness.acme, runs.runtime, "a")
-    assert harness.store.pauses.resume(TENANT, said()) is True
+    assert harness.store.part(MongoPauses).resume(TENANT, said()) is True
     harness.hints.sent.clear()
     ticks(harness, runs.runtime)
     assert ACME in {tenant for _, tenant, _ in harness.hints.sent}
@@ -139,7 +142,7 @@ def test_a_drain_that_read_the_subscription_as_paused_just_before_strands_nothin
     append(harness.acme, runs.runtime, "a")
 
     def read_and_resume(*given: Any) -> Sequence[Subscription]:
-        rules = harness.acme.subscriptions.enabled(*given)
+        rules = harness.acme.part(MongoSubscriptions).enabled(*given)
         resume_work(harness.store, runs.runtime, scope, said())
         return rules
 
@@ -273,7 +276,7 @@ def test_many_paused_effects_hide_no_other(mongo_harness: MongoHarness, count: i
     for first in range(0, count, 10_000):
         many = range(first, first + 10_000)
         rows.insert_many([{**row, "_id": f"acme|x{n}|held", "event_id": f"x{n}"} for n in many], ordered=False)
-    assert mongo_harness.store.pauses.holding("", 10) == [ACME]
+    assert mongo_harness.store.part(MongoPauses).holding("", 10) == [ACME]
     run_whole(mongo_harness.acme, runs.runtime)
     assert runs.events == ["a"]
     assert states(mongo_harness)["paused"] == count + 1

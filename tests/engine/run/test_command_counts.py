@@ -20,6 +20,7 @@ from outbox_core.settings import Settings
 from outbox_core.subscriptions.declaring import SubscriptionSync
 from outbox_core.subscriptions.drain import drain_group, drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole
 
@@ -64,7 +65,7 @@ def test_the_commands_to_append_drain_and_run_a_lone_effect(counting_harness: Mo
     run_slice(store, runtime)
     counts.append(counting_harness.sent())
     assert [after - before for before, after in pairwise(counts)] == [2, 6, 8]
-    assert counting_harness.acme.effects.counts() == {"done:delivered": 2}
+    assert counting_harness.acme.part(MongoAdministeredEffects).counts() == {"done:delivered": 2}
 
 
 @pytest.mark.long
@@ -82,7 +83,7 @@ def test_two_thousand_effects_in_full_batches_cost_a_small_fraction_of_a_command
     drain_whole(store, runtime)
     run_whole(store, runtime)
     assert (counting_harness.sent() - before) / 2_000 <= 0.075
-    assert counting_harness.acme.effects.counts() == {"done:delivered": 2_001}
+    assert counting_harness.acme.part(MongoAdministeredEffects).counts() == {"done:delivered": 2_001}
 
 
 @pytest.mark.long

@@ -6,6 +6,7 @@ import pytest
 
 from outbox_core import Outbox
 from outbox_core.engine.model.effect import NewTask
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 pytestmark = pytest.mark.promise("T05")
 OPERATOR = {"by": "ann", "why": "test"}
@@ -35,7 +36,7 @@ def test_a_process_without_celery_tasks_drops_a_call_too():
     outbox.enqueue(NewTask(tenant_id="acme", task_id="t", bot_id="removed", message="{}", due=timedelta(days=1)))
     outbox.revoke("t")
     outbox.settle_all()
-    assert outbox.tenant("acme").effects.counts() == {"done:revoked": 1}
+    assert outbox.tenant("acme").part(MongoAdministeredEffects).counts() == {"done:revoked": 1}
 
 
 def test_arguments_that_cannot_be_decoded_do_not_make_a_dropped_call_a_dead_letter(app, kit, echo):
@@ -62,10 +63,10 @@ def test_on_mongodb_a_dropped_call_leaves_its_limited_queue_and_its_pause(app, w
     app.outbox.pause_bot("free", **OPERATOR)
     results = [hourly.apply_async(countdown=600), free.delay()]
     work()
-    assert app.outbox.tenant("default").effects.counts() == {"pending": 1, "paused": 1}
+    assert app.outbox.tenant("default").part(MongoAdministeredEffects).counts() == {"pending": 1, "paused": 1}
     app.outbox.revoke(*(result.id for result in results))
     work()
-    assert app.outbox.tenant("default").effects.counts() == {"done:revoked": 2}
+    assert app.outbox.tenant("default").part(MongoAdministeredEffects).counts() == {"done:revoked": 2}
 
 
 def test_the_retry_of_a_revoked_run_waits_for_neither_its_countdown_nor_a_permit(app, kit):

@@ -26,7 +26,9 @@ from outbox_core.errors import (
 from outbox_core.operations.upkeep.ticks import dispatch_slices
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import Step
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.engine.run.owed import owed
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import append as append_raw
@@ -74,7 +76,7 @@ def test_what_a_bot_returns_is_kept_and_its_effect_says_delivered(harness: Harne
     add_subscription(harness.acme, subscription("s", vars={"greeting": "hello"}, args_var="event"))
     (effect_id,) = owed(harness, "a")
     run_whole(harness.acme, harness.runtime({"bot": bot}))
-    row = harness.acme.effects.get(effect_id)
+    row = harness.acme.part(MongoAdministeredEffects).get(effect_id)
     assert (row["state"], row["outcome"], row["claims"], row["attempts"]) == ("done", "delivered", 1, 0)
     assert row["run"]["result"] == ["hello", "thing", {}, 1, ACME]
     assert row["run"]["error"] is None
@@ -86,10 +88,10 @@ def test_a_result_that_is_too_large_is_dropped_and_one_that_is_no_json_is_descri
     large, odd = owed(harness, "large", "odd")
     bot = counting(Counter(), lambda run: "x" * 70_000 if run.event.event_id == "large" else {1, 2})
     run_whole(harness.acme, harness.runtime({"bot": bot}))
-    assert harness.acme.effects.get(large)["run"]["result"] is None
-    assert harness.acme.effects.get(large)["run"]["result_dropped"] is True
+    assert harness.acme.part(MongoAdministeredEffects).get(large)["run"]["result"] is None
+    assert harness.acme.part(MongoAdministeredEffects).get(large)["run"]["result_dropped"] is True
     assert harness.row(odd)["state"] == "done"
-    assert harness.acme.effects.get(odd)["run"]["result"] == "{1, 2}"
+    assert harness.acme.part(MongoAdministeredEffects).get(odd)["run"]["result"] == "{1, 2}"
 
 
 @pytest.mark.promise("E33")
@@ -180,9 +182,9 @@ def test_a_subscription_that_was_removed_disabled_or_edited_drops_what_is_queued
     (effect_id,) = owed(harness, "a")
     match change:
         case "remove":
-            harness.acme.subscriptions.remove("s")
+            harness.acme.part(MongoSubscriptions).remove("s")
         case "disable":
-            harness.acme.subscriptions.set_enabled("s", enabled=False)
+            harness.acme.part(MongoSubscriptions).set_enabled("s", enabled=False)
         case _:
             harness.change("trigger_subscriptions", join_key(ACME, "s"), match={"types": ["something else"]})
     runs: Counter[str] = Counter()
@@ -248,7 +250,7 @@ def test_an_effect_under_another_tenants_key_is_refused_and_recorded(harness: Ha
 @pytest.mark.promise("E24")
 def test_another_tenants_subscription_of_the_same_id_runs_nothing(harness: Harness) -> None:
     (effect_id,) = owed(harness, "a")
-    harness.acme.subscriptions.remove("s")
+    harness.acme.part(MongoSubscriptions).remove("s")
     add_subscription(harness.other, subscription("s", tenant=OTHER))
     run_whole(harness.acme, harness.runtime({"bot": raising(AssertionError)}))
     assert harness.row(effect_id)["outcome"] == "subscription_not_found"
@@ -301,7 +303,7 @@ def test_a_stale_workers_late_settle_changes_nothing_and_is_counted(harness: Har
     report = run_slice(faulty.tenant(ACME), harness.runtime({"bot": counting(runs, then)}))
     assert report is not None
     assert (report.settled, report.fenced_out) == (0, 1)
-    row = harness.acme.effects.get(effect_id)
+    row = harness.acme.part(MongoAdministeredEffects).get(effect_id)
     assert (row["state"], row["claimed_by"], row["run"]["result"], row["attempts"]) == ("done", "worker-2", "second", 1)
 
 
@@ -399,7 +401,7 @@ def test_a_launch_whose_run_finished_is_recognised_and_not_repeated(harness: Har
     harness.change("trigger_effects", effect_id, state="claimed", done_at=None)
     harness.advance(LEASE + timedelta(seconds=1))
     run_whole(harness.acme, harness.runtime({"bot": raising(AssertionError)}))
-    row = harness.acme.effects.get(effect_id)
+    row = harness.acme.part(MongoAdministeredEffects).get(effect_id)
     assert (row["state"], row["run"]["result"], row["attempts"]) == ("done", "once", 1)
 
 
@@ -436,7 +438,7 @@ def test_a_finished_run_is_recognised_although_its_effect_does_not_record_it(har
         else:
             drain_whole(harness.acme, harness.runtime())
     run_whole(harness.acme, runtime)
-    row = harness.acme.effects.get(effect_id)
+    row = harness.acme.part(MongoAdministeredEffects).get(effect_id)
     assert (row["state"], row["outcome"], runs["a"]) == ("done", "delivered", 1)
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key, projection_key
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import BotOverstayedError
@@ -84,9 +85,9 @@ def test_a_bot_has_its_own_or_the_default_time_limit_and_exceeding_it_uses_an_at
 def test_a_projector_has_the_deployments_limit_and_is_ended_as_a_bot_is(harness: Harness) -> None:
     seen: list[Projection] = []
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.cards.put(Card(tenant_id=ACME, card_id="c1"), transaction)
+        harness.acme.part(MongoCards).put(Card(tenant_id=ACME, card_id="c1"), transaction)
         binding = Binding(kind="mirror", target="there")
-        harness.acme.boards.put(Board(tenant_id=ACME, board_id="b1", binding=binding), transaction)
+        harness.acme.part(MongoBoards).put(Board(tenant_id=ACME, board_id="b1", binding=binding), transaction)
         transaction.commit()
     moved = {"source": "board", "subject": "c1", "board": "b1", "from_state": "todo", "state": "doing"}
     append(harness.acme, harness.runtime(), "m", **moved)

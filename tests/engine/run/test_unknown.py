@@ -12,6 +12,8 @@ import pytest
 from outbox_core.common.ids import join_key
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.telemetry.context import LogThrottle
+from outbox_core.events.store.log import MongoEventLog
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.stored_meters import StoredMeters
 from tests.harness.base import ACME
@@ -30,7 +32,10 @@ def alarms(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 @pytest.mark.promise("E23", "O04")
 def test_the_alarm_metric_stays_raised_while_unknown_effects_are_postponed(harness: Harness) -> None:
-    store, meters = harness.acme, StoredMeters(lambda: harness.store.metrics, harness.clock, every_s=None)
+    store, meters = (
+        harness.acme,
+        StoredMeters(lambda: harness.store.part(MongoMetricsStore), harness.clock, every_s=None),
+    )
     older = replace(harness.runtime({}), meters=meters)
     add_subscription(store, subscription(bot_id="y"))
     append(store, older, "a")
@@ -38,7 +43,7 @@ def test_the_alarm_metric_stays_raised_while_unknown_effects_are_postponed(harne
 
     def standing() -> int:
         meters.flush()
-        return harness.store.metrics.read(20).alarms.get("unknown_kind", 0)
+        return harness.store.part(MongoMetricsStore).read(20).alarms.get("unknown_kind", 0)
 
     run_whole(store, older)
     assert standing() == 0
@@ -109,7 +114,7 @@ def hidden(harness: MongoHarness, count: int) -> None:
         if len(batch) == 5_000:
             collection.insert_many(batch, ordered=False)
             batch = []
-    store.log.insert([event(1, "good", now=now)])
+    store.part(MongoEventLog).insert([event(1, "good", now=now)])
     store.effects.materialize([new_effect(1, "good", event_id="good", bot_id="x")], harness.now())
 
     def bot(run: Run) -> None:

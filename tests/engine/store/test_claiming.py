@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.engine.model import states as lifecycle
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import by_edge, claim, done, ids_of, materialize, new_effect, settle_claim
 
 if TYPE_CHECKING:
@@ -435,7 +436,7 @@ def test_pages_full_of_broken_effects_hide_no_later_one(harness: Harness) -> Non
     assert [ids_of(one) for one in claims] == [[], [], [good], []]
     assert [one.dead_lettered for one in claims] == [3, 3, 0, 3]
     assert claims[0].more is True
-    assert harness.acme.effects.counts() == {"failed": 9, "claimed": 1}
+    assert harness.acme.part(MongoAdministeredEffects).counts() == {"failed": 9, "claimed": 1}
 
 
 @pytest.mark.promise("E45", "E37")

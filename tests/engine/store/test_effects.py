@@ -10,6 +10,7 @@ import pytest
 
 from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.errors import EffectNotFoundError, UnstorableRowError
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import (
     attributes,
     claim,
@@ -34,7 +35,7 @@ def test_an_effect_is_created_pending_due_at_once_and_with_its_kind(harness: Har
     now = harness.now()
     effect = new_effect(3, attributes=attributes(labels=("Bug",), state="open"), trace={"t": "1"})
     assert harness.acme.effects.materialize([effect], now) == {"acme|e3|sub"}
-    row = harness.acme.effects.get("acme|e3|sub")
+    row = harness.acme.part(MongoAdministeredEffects).get("acme|e3|sub")
     expected = {
         "_id": "acme|e3|sub",
         "tenant_id": "acme",
@@ -62,9 +63,9 @@ def test_an_effect_is_created_pending_due_at_once_and_with_its_kind(harness: Har
 def test_a_dead_event_is_created_failed_with_its_error_and_never_due(harness: Harness) -> None:
     effect = dead_event("acme|broken")
     assert harness.acme.effects.materialize([effect], harness.now()) == {"acme|#event|acme|broken"}
-    row = harness.acme.effects.get(effect.effect_id)
+    row = harness.acme.part(MongoAdministeredEffects).get(effect.effect_id)
     assert (row["state"], row["kind"], row["last_error"]) == ("failed", "dead_event", "does not decode")
-    assert harness.acme.effects.next_due() is None
+    assert harness.acme.part(MongoAdministeredEffects).next_due() is None
     assert ids_of(claim(harness.acme, 10, LEASE)) == []
 
 
@@ -100,7 +101,7 @@ def test_more_effects_than_one_command_takes_are_all_written(harness: Harness) -
     effects = [new_effect(number) for number in range(2_500)]
     assert len(harness.acme.effects.materialize(effects, harness.now())) == 2_500
     assert harness.acme.effects.materialize(effects, harness.now()) == frozenset()
-    assert harness.acme.effects.counts() == {"pending": 2_500}
+    assert harness.acme.part(MongoAdministeredEffects).counts() == {"pending": 2_500}
 
 
 @pytest.mark.promise("E15")
@@ -126,7 +127,7 @@ def test_stored_effects_can_be_inspected(harness: Harness) -> None:
     held = claim(harness.acme, 1, LEASE)
     run = run_record(harness.now(), result={"n": 1})
     settle_claim(harness.acme.effects, held, {ids_of(held)[0]: done(run)})
-    look = harness.acme.effects
+    look = harness.acme.part(MongoAdministeredEffects)
     everything = [row["_id"] for row in look.list()]
     assert everything == sorted(everything)
     assert len(everything) == 5
@@ -142,12 +143,12 @@ def test_stored_effects_can_be_inspected(harness: Harness) -> None:
 
 
 def test_the_next_due_time_is_reported(harness: Harness) -> None:
-    assert harness.acme.effects.next_due() is None
+    assert harness.acme.part(MongoAdministeredEffects).next_due() is None
     now = harness.now()
     materialize(harness.acme, 1, now=now + timedelta(hours=1))
     materialize(harness.acme, 1, now=now, first=2)
-    assert harness.acme.effects.next_due() == now
+    assert harness.acme.part(MongoAdministeredEffects).next_due() == now
     claim(harness.acme, 1, LEASE)
-    lease_end = harness.acme.effects.next_due()
+    lease_end = harness.acme.part(MongoAdministeredEffects).next_due()
     assert lease_end is not None
     assert now <= lease_end - LEASE <= harness.now()

@@ -11,6 +11,7 @@ import pytest
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.pauses.scopes import Unrunnable
 from outbox_core.engine.store.finding import WorkFinder
+from outbox_core.subscriptions.store.group import MongoGroup
 from tests.simulation.play import append
 from tests.stores.mongo.profiling import profiled
 
@@ -140,7 +141,11 @@ def test_a_groups_events_are_read_by_id(mongo_harness):
     for tenant in tenants:
         append(mongo_harness.store.tenant(tenant), mongo_harness.runtime(), *(f"e{n}" for n in range(200)))
     with profiled(mongo_harness.database, found):
-        read = mongo_harness.store.group(tenants).launches({tenant: ["e7", "e99"] for tenant in tenants}, {})
+        read = (
+            mongo_harness.store.group(tenants)
+            .part(MongoGroup)
+            .launches({tenant: ["e7", "e99"] for tenant in tenants}, {})
+        )
     assert [len(read[tenant].events) for tenant in tenants] == [2, 2, 2]
     assert 0 < max(one.get("keysExamined", 0) for one in found) < 20
 

@@ -14,6 +14,7 @@ from outbox_core.engine.model.effect import Claim
 from outbox_core.engine.model.states import Attempts, Flag, NotBefore
 from outbox_core.engine.store.protocols import Settled
 from outbox_core.errors import ClaimLostError, InvariantError
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import (
     SETTLING,
     by_edge,
@@ -168,7 +169,7 @@ def test_an_effect_that_was_released_or_retried_is_not_settled_by_the_same_claim
     settle_claim(harness.acme.effects, held, {retried: by_edge(lifecycle.RETRY, DELAY)})
     settled = settle_claim(harness.acme.effects, held, {released: done(), retried: done()})
     assert settled == Settled(frozenset(), frozenset({released, retried}))
-    assert harness.acme.effects.counts() == {"pending": 2}
+    assert harness.acme.part(MongoAdministeredEffects).counts() == {"pending": 2}
 
 
 # --- run records ---
@@ -180,7 +181,7 @@ def test_a_run_record_has_the_outcome_of_its_launch(harness: Harness) -> None:
     held = claim(harness.acme, 1, LEASE)
     now = harness.now()
     settle_claim(harness.acme.effects, held, {effect_id: done(run_record(now, result={"$n": [1, None]}))})
-    run = harness.acme.effects.get(effect_id)["run"]
+    run = harness.acme.part(MongoAdministeredEffects).get(effect_id)["run"]
     expected = {
         "bot_id": "bot",
         "args": {"a": 1},
@@ -202,7 +203,7 @@ def test_a_result_over_its_bound_is_not_kept_and_the_record_says_so(harness: Har
     fits, too_long = "x" * (MAX_RESULT_BYTES - 2), "x" * MAX_RESULT_BYTES
     runs = {first: run_record(harness.now(), result=fits), second: run_record(harness.now(), result=too_long)}
     settle_claim(harness.acme.effects, held, {effect_id: done(run) for effect_id, run in runs.items()})
-    kept, dropped = (harness.acme.effects.get(effect_id)["run"] for effect_id in (first, second))
+    kept, dropped = (harness.acme.part(MongoAdministeredEffects).get(effect_id)["run"] for effect_id in (first, second))
     assert (kept["result"], kept["result_dropped"]) == (fits, False)
     assert (dropped["result"], dropped["result_dropped"]) == (None, True)
     assert harness.acme.effects.finished_runs([first, second]) == {first, second}

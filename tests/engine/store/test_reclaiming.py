@@ -7,6 +7,7 @@ import pytest
 from outbox_core.common.limits import MAX_STOPPED_WORKERS
 from outbox_core.engine.model import states as lifecycle
 from outbox_core.engine.store.protocols import Settled
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import by_edge, claim, done, ids_of, materialize, run_record, settle_claim
 
@@ -163,7 +164,7 @@ def test_one_claim_cannot_settle_an_effect_of_another_in_the_same_write(harness)
     (first, one), (second, two) = claimed(harness), claimed(harness, first=2)
     settled = harness.acme.effects.settle_claims([(first, {two: done()}), (second, {one: done()})])
     assert settled == Settled(frozenset(), frozenset({one, two}))
-    assert harness.acme.effects.counts() == {"claimed": 2}
+    assert harness.acme.part(MongoAdministeredEffects).counts() == {"claimed": 2}
 
 
 @pytest.mark.promise("L21")

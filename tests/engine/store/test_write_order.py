@@ -11,6 +11,7 @@ import pytest
 from outbox_core.engine.model import states as lifecycle
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Poison
+from outbox_core.events.store.log import MongoDrainProgress
 from outbox_core.events.store.model import JOURNAL_ITEMS, JournalEntry
 from tests.harness.examples import by_edge, claim, done, materialize, run_record, settle_claim
 
@@ -80,7 +81,7 @@ def test_a_run_that_reached_no_majority_settles_no_effect(mongo_harness: MongoHa
 def test_entries_leave_a_cursor_only_once_they_are_in_the_journal(
     mongo_harness: MongoHarness, request: pytest.FixtureRequest
 ) -> None:
-    progress = mongo_harness.acme.progress
+    progress = mongo_harness.acme.part(MongoDrainProgress)
     many = tuple((seq, "void") for seq in range(1, JOURNAL_ITEMS + 1))
     full = JournalEntry(entry_id="full", follows="", first_seq=1, last_seq=JOURNAL_ITEMS, rows=0, skips=many)
     assert progress.commit(progress.load(), seq=JOURNAL_ITEMS, marks=(), poison=Poison(), entry=full)

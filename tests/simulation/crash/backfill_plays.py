@@ -9,6 +9,7 @@ from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.engine.world import first_letter, run_queues
 from tests.oracle.evidence import Promise, Rest
 from tests.simulation.crash.plays import THING, Play, appended, drained, nothing, rules, says, subscribe
@@ -30,9 +31,9 @@ def _dropped(scene):
     subscribe(scene)
     appended(scene, *_ORDER)
     drained(scene)
-    scene.store.subscriptions.set_enabled("s", enabled=False)
+    scene.store.part(MongoSubscriptions).set_enabled("s", enabled=False)
     run_whole(scene.store, scene.harness.runtime())
-    scene.store.subscriptions.set_enabled("s", enabled=True)
+    scene.store.part(MongoSubscriptions).set_enabled("s", enabled=True)
 
 
 def _backfill(scene, store, runtime, **options):

@@ -9,15 +9,18 @@ from unittest.mock import patch
 from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.run.pruning import Pass, prune_events
+from outbox_core.engine.run.pruning import Pass
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
 from outbox_core.engine.workflows.places import Place
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.erasing.tasks import TaskEraser
 from outbox_core.operations.erasing.tenant import TenantErasure
+from outbox_core.operations.retention.events import prune_events
+from outbox_core.operations.retention.store.events import MongoRetention
 from outbox_core.operations.tasks.again import Repeater
 from outbox_core.operations.tasks.data import DataChanger, Retention
+from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.subscriptions.drain import drain_tenant
 from tests.harness.examples import said
 from tests.simulation.crash.plays import Play, appended, rules
@@ -117,7 +120,9 @@ def _erase_tasks(scene, actor):
     for page in (["failed"], ["member-0", "member-1"]):
         rows = [_task(scene, task_id) for task_id in page]
         changer.change([StoredEffect(row) for row in rows if not row.get("erased")])
-    actor.faulty.tenant(scene.tenant).task_data.erase_output([StoredEffect(_task(scene, "failed"))])  # As if by id.
+    actor.faulty.tenant(scene.tenant).part(MongoTenantTasks).erase_output(
+        [StoredEffect(_task(scene, "failed"))]
+    )  # As if by id.
 
 
 def _results_are_forgotten(scene):
@@ -261,7 +266,7 @@ def _old_events(scene):
 
 
 def _prune_events(_scene, actor):
-    prune_events(actor.faulty.maintenance.retention, actor.runtime, Pass("events"), HOUR)
+    prune_events(actor.faulty.part(MongoRetention), actor.runtime, Pass("events"), HOUR)
 
 
 def _only_the_young_event_remains(scene):

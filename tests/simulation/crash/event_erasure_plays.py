@@ -15,6 +15,7 @@ from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.events.erasing import EventEraser
 from outbox_core.operations.events.reading import EventReader
 from outbox_core.operations.events.store.model import EventFilter
+from outbox_core.operations.events.store.search import MongoEventSearch
 from tests.simulation.crash.data_plays import EFFECTS, MARKER, REQUEST, _audited_once, outbox_of, tasks_that_forget
 from tests.simulation.crash.plays import THING, Play, appended, nothing, rules, says, subscribe
 from tests.simulation.crash.task_plays import _call, step
@@ -55,7 +56,9 @@ def _erase(scene, actor):
     if not scene.executions:  # A scene does not inherit the executions of its preparation.
         _run_work(scene)
     outbox = outbox_of(actor)
-    events = [found.event for found in EventReader(actor.faulty.events, EventFilter(subject=MARKER)).matches()]
+    events = [
+        found.event for found in EventReader(actor.faulty.part(MongoEventSearch), EventFilter(subject=MARKER)).matches()
+    ]
     EventEraser(outbox, REQUEST, reach_postgres(outbox), dry_run=False).erase(events)
 
 

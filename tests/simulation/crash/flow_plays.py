@@ -12,6 +12,7 @@ from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.events.schedules import Schedule
 from outbox_core.events.scheduling import fire_schedules
+from outbox_core.events.store.schedules import MongoSchedules
 from outbox_core.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.wiring import ProcessResources
@@ -48,7 +49,10 @@ def _years(scene):
 
 def _fire(scene, actor):
     fixed = {"schedule_id": "s", "cron": "@yearly", "timezone": "UTC", "type": "thing", "data": {}, "catch_up": True}
-    schedule, schedules = Schedule(tenant_id=scene.tenant, next_at=_years(scene)[0], **fixed), actor.faulty.schedules
+    schedule, schedules = (
+        Schedule(tenant_id=scene.tenant, next_at=_years(scene)[0], **fixed),
+        actor.faulty.part(MongoSchedules),
+    )
     if not schedules.find(scene.tenant):
         schedules.add(schedule.document("first"))
     event_ids = [schedule.event(at).event_id for at in _years(scene)]

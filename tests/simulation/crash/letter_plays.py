@@ -10,6 +10,7 @@ from outbox_core.common.ids import join_key
 from outbox_core.engine.model.dead_letters import Settling
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.dead_letters import DeadLetters, dead_filter
+from tests.harness.surroundings import as_observed
 from tests.oracle import Rest
 from tests.simulation.crash.lifecycle_plays import LETTERS
 from tests.simulation.crash.plays import THING, Play, drained, logged, nothing, rules, says
@@ -52,7 +53,7 @@ def _died_and_mended(scene: Scene) -> None:
 
 def _settles(settling: Settling) -> Callable[[Scene, Actor], None]:
     def act(scene: Scene, actor: Actor) -> None:
-        letters = DeadLetters(actor.faulty, actor.runtime, scene.tenant, dead_filter())
+        letters = DeadLetters(as_observed(actor.faulty), actor.runtime, scene.tenant, dead_filter())
         settle = letters.replay if settling is Settling.REPLAY else letters.discard
         # Two letters a page.
         settle(by=actor.name, why="mended", rate=2)

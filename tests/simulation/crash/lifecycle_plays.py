@@ -16,6 +16,7 @@ from outbox_core.observers.ticks import dispatch_polls, prune_audit, prune_lifec
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
 from tests.harness.examples import said
+from tests.harness.surroundings import as_observed
 from tests.oracle import Told, Watcher
 from tests.simulation.crash.plays import Play, drained, rules
 from tests.simulation.crash.watching import CURSORS
@@ -36,7 +37,7 @@ CARDS = frozenset({"c1", "c2", "c3"})
 
 
 def registered(scene: Scene, consumer_id: str = "cache", start: Start = Start.BEGINNING) -> None:
-    consumers = scene.store.consumers
+    consumers = as_observed(scene.store).consumers
     scene.journal.ask("consumer-registered", lambda: consumers.register(consumer_id, start, "ann"))
 
 
@@ -97,7 +98,7 @@ def parked(scene: Scene) -> None:
 def asked(scene: Scene) -> None:
     """Leave a letter that waits to be observed again."""
     parked(scene)
-    _ask_replay(scene, scene.store.consumers)
+    _ask_replay(scene, as_observed(scene.store).consumers)
 
 
 def _ask_replay(scene: Scene, consumers: Any) -> None:
@@ -299,18 +300,18 @@ def _asked_and_restored(scene: Scene) -> None:
     parked(scene)
     known = event_id(scene, "c1")
     restored(scene, "c1")
-    consumers = scene.store.consumers
+    consumers = as_observed(scene.store).consumers
     scene.journal.ask("consumer-replayed", lambda: consumers.ask_replay("cache", known, "ann", "why"), once=True)
     drained(scene)
 
 
 def _operate_letters(scene: Scene, actor: Actor) -> None:
-    _ask_replay(scene, actor.store.consumers)
+    _ask_replay(scene, as_observed(actor.store).consumers)
     _resolve(scene, actor)
 
 
 def _resolve(scene: Scene, actor: Actor) -> None:
-    consumers, known = actor.store.consumers, event_id(scene, "c1")
+    consumers, known = as_observed(actor.store).consumers, event_id(scene, "c1")
     scene.journal.ask("letter-resolved", lambda: consumers.resolve("cache", known, "ann", "why"))
 
 
@@ -390,7 +391,7 @@ LETTERS = (
 
 
 def _register(scene: Scene, actor: Actor) -> None:
-    consumers = actor.store.consumers
+    consumers = as_observed(actor.store).consumers
     scene.journal.ask("consumer-registered", lambda: consumers.register("cache", Start.BEGINNING, "ann"), once=True)
     consumers.set_paused(["cache"], said(), paused=True)
     consumers.set_paused(["cache"], said(), paused=False)
@@ -401,7 +402,7 @@ def _only_cards(scene: Scene) -> None:
 
 
 def _retire_and_return(scene: Scene, actor: Actor) -> None:
-    consumers = actor.store.consumers
+    consumers = as_observed(actor.store).consumers
     scene.journal.ask("consumer-retired", lambda: consumers.retire("cache", "ann", "why"))
     # It may find the one that another try has registered.
     again = partial(consumers.register, "cache", Start.BEGINNING, "ann")
@@ -415,38 +416,38 @@ def _registered_after_each_retirement(scene: Scene) -> Iterable[str]:
 
 
 def _retire(scene: Scene, actor: Actor) -> None:
-    consumers = actor.store.consumers
+    consumers = as_observed(actor.store).consumers
     scene.journal.ask("consumer-retired", lambda: consumers.retire("cache", "ann", "why"), once=True)
 
 
 def _poll_retired_meanwhile(scene: Scene, actor: Actor) -> None:
     del actor
-    consumers = scene.store.consumers
+    consumers = as_observed(scene.store).consumers
     scene.journal.ask("consumer-retired", lambda: consumers.retire("cache", "ann", "why"), once=True)
 
 
 def _skip(scene: Scene, actor: Actor) -> None:
-    consumers = actor.store.consumers
+    consumers = as_observed(actor.store).consumers
     scene.journal.ask("consumer-skipped", lambda: consumers.skip("cache", "ann", "why"))
     scene.journal.ask("reconcile-asked", lambda: consumers.require_reconcile("cache", "ann", "why"))
 
 
 def _must_and_cannot(scene: Scene) -> None:
     watched("c1")(scene)
-    consumers = scene.store.consumers
+    consumers = as_observed(scene.store).consumers
     scene.journal.ask("reconcile-asked", lambda: consumers.require_reconcile("cache", "ann", "why"))
 
 
 def _skipped(scene: Scene, _actor: Actor) -> None:
     """Whoever operates it answers for what was missed, and the next deletion is observed again."""
-    consumers = scene.store.consumers
+    consumers = as_observed(scene.store).consumers
     scene.journal.ask("consumer-skipped", lambda: consumers.skip("cache", "ann", "why"))
     deleted(scene, "c2")
 
 
 def _retired(scene: Scene, actor: Actor) -> None:
     try:
-        actor.store.consumers.ask_replay("cache", event_id(scene, "c1"), "ann", "why")
+        as_observed(actor.store).consumers.ask_replay("cache", event_id(scene, "c1"), "ann", "why")
     except ConsumerRetiredError:
         return
     raise AssertionError("a retired consumer's letter is to be replayed")
@@ -516,11 +517,11 @@ OPERATORS = (
 
 
 def _offer_and_wake(scene: Scene, actor: Actor) -> None:
-    dispatch_polls(actor.faulty, actor.runtime)
+    dispatch_polls(as_observed(actor.faulty), actor.runtime)
     actor.take_messages()
     scene.journal.delete(actor.store, actor.runtime, "c3")
     actor.take_messages()
-    wake_consumers(actor.store, actor.runtime)
+    wake_consumers(as_observed(actor.store), actor.runtime)
 
 
 def _old_stream(scene: Scene) -> None:
@@ -533,7 +534,7 @@ def _old_stream(scene: Scene) -> None:
         polled(scene, consumer_id)
     deleted(scene, "c4")
     polled(scene)
-    consumers, known = scene.store.consumers, event_id(scene, "c1")
+    consumers, known = as_observed(scene.store).consumers, event_id(scene, "c1")
     scene.journal.ask("letter-resolved", lambda: consumers.resolve("cache", known, "ann", "why"))
     long_ago = scene.harness.now() - OLD
     for event in scene.raw("lifecycle_outbox"):
@@ -548,7 +549,7 @@ def _old_stream(scene: Scene) -> None:
 def _prune(scene: Scene, actor: Actor) -> None:
     """Two ticks: the batch of the first is full before it has come to the letters."""
     for _ in range(2):
-        prune_lifecycle(actor.faulty, actor.runtime)
+        prune_lifecycle(as_observed(actor.faulty), actor.runtime)
         scene.lapse()
 
 
@@ -585,7 +586,7 @@ def _audit_records(scene: Scene) -> None:
 
 
 def _prune_audit(_scene: Scene, actor: Actor) -> None:
-    prune_audit(actor.faulty, actor.runtime, Pass("audit"), timedelta(days=30))
+    prune_audit(as_observed(actor.faulty), actor.runtime, Pass("audit"), timedelta(days=30))
 
 
 def _recent_note_is_kept(scene: Scene) -> Iterable[str]:

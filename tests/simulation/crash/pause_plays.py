@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED, PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.pausing import pause_work, resume_work, sweep_lifted
@@ -37,7 +38,7 @@ def _paused(scope: Callable[[Scene], Scope], before: Callable[[Scene], None]) ->
 
     def prepare(scene: Scene) -> None:
         before(scene)
-        assert scene.harness.store.pauses.pause(scope(scene), said())
+        assert scene.harness.store.part(MongoPauses).pause(scope(scene), said())
 
     return prepare
 
@@ -84,7 +85,7 @@ def _stranded(scene: Scene) -> None:
     _paused(_rule, logged("a", "b", "c"))(scene)
     drain_tenant(scene.store, scene.harness.runtime())
     scene.lapse()
-    assert scene.harness.store.pauses.resume(_rule(scene), said())
+    assert scene.harness.store.part(MongoPauses).resume(_rule(scene), said())
 
 
 def _long_ago(scene: Scene) -> None:

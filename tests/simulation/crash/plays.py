@@ -16,6 +16,7 @@ from pymongo.errors import PyMongoError
 
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Binding, Board, Card, CardChange
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.model.operator_request import OperatorRequest
@@ -32,13 +33,16 @@ from outbox_core.errors import (
     RetryLater,
 )
 from outbox_core.events.append import append_events, append_in_session
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.operations.upkeep.ticks import repair_undrained
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_group, drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import Death
@@ -50,9 +54,9 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.observers.observers import Observer
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Run
     from tests.oracle import Watcher
     from tests.simulation.crash.scene import Actor, Scene
@@ -150,16 +154,16 @@ def appended(scene: Scene, *event_ids: str, **more: Any) -> None:
     scene.acknowledge(event_ids, lambda: append(scene.store, runtime, *event_ids, **more))
 
 
-def put_card(store: TenantStore, card_id: str, *labels: str) -> None:
+def put_card(store: Tenant, card_id: str, *labels: str) -> None:
     with store.transactions.begin() as transaction:
-        store.cards.put(Card(tenant_id=store.tenant_id, card_id=card_id, labels=labels), transaction)
+        store.part(MongoCards).put(Card(tenant_id=store.tenant_id, card_id=card_id, labels=labels), transaction)
         transaction.commit()
 
 
-def bind(store: TenantStore) -> None:
+def bind(store: Tenant) -> None:
     with store.transactions.begin() as transaction:
         binding = Binding(kind="mirror", target="there")
-        store.boards.put(Board(tenant_id=store.tenant_id, board_id="b1", binding=binding), transaction)
+        store.part(MongoBoards).put(Board(tenant_id=store.tenant_id, board_id="b1", binding=binding), transaction)
         transaction.commit()
 
 
@@ -271,7 +275,7 @@ def _log(scene: Scene) -> None:
     appended(scene, "free", "broken")
     appended(scene, "here", source="board", subject="here", board="b1", from_state="todo", state="doing")
     appended(scene, "gone", source="board", subject="gone")
-    store.log.fill(store.log.allocate(1).seqs)
+    store.part(MongoEventLog).fill(store.part(MongoEventLog).allocate(1).seqs)
     appended(scene, "last")
     scene.harness.change("board_events", join_key(scene.tenant, "broken"), type=17)
 
@@ -279,7 +283,7 @@ def _log(scene: Scene) -> None:
 def _log_with_a_hole(scene: Scene) -> None:
     subscribe(scene)
     appended(scene, "a")
-    scene.store.log.allocate(2)
+    scene.store.part(MongoEventLog).allocate(2)
     appended(scene, "b")
     drain_tenant(scene.store, scene.harness.runtime())
     scene.lapse()
@@ -363,10 +367,10 @@ def _append(scene: Scene, actor: Actor) -> None:
 def _in_transaction(scene: Scene, actor: Actor) -> None:
     def body(transaction: OutboxTransaction) -> None:
         try:
-            actor.store.cards.get("c1", transaction.transaction)
+            actor.store.part(MongoCards).get("c1", transaction.transaction)
         except CardNotFoundError:
             card = Card(tenant_id=scene.tenant, card_id="c1")
-            actor.store.cards.put(card, transaction.transaction)
+            actor.store.part(MongoCards).put(card, transaction.transaction)
             transaction.append_event(new_event("a"))
 
     scene.acknowledge(("a",), lambda: run_in_transaction(actor.store, actor.runtime, body))
@@ -516,17 +520,17 @@ APPENDS = (
 def _change_rules(scene: Scene, actor: Actor) -> None:
     store = actor.store
     add_subscription(store, subscription("new", tenant=scene.tenant, types=("thing",)))
-    store.subscriptions.set_enabled("off", enabled=False)
+    store.part(MongoSubscriptions).set_enabled("off", enabled=False)
     enable_subscription(store, "on")
-    store.subscriptions.update("on", lambda rule: replace(rule, match=replace(rule.match, types=("thing",))))
-    store.subscriptions.remove("gone")
-    store.subscriptions.free_ordering_keys("gone")
+    store.part(MongoSubscriptions).update("on", lambda rule: replace(rule, match=replace(rule.match, types=("thing",))))
+    store.part(MongoSubscriptions).remove("gone")
+    store.part(MongoSubscriptions).free_ordering_keys("gone")
 
 
 def _old_rules(scene: Scene) -> None:
     for sub_id in ("off", "on", "gone"):
         subscribe(scene, sub_id)
-    scene.store.subscriptions.set_enabled("on", enabled=False)
+    scene.store.part(MongoSubscriptions).set_enabled("on", enabled=False)
     appended(scene, "before", type="another")
 
 
@@ -612,8 +616,8 @@ def _disabled(scene: Scene) -> None:
         subscribe(scene, sub_id)
     appended(scene, "a")
     drained(scene)
-    scene.store.subscriptions.set_enabled("off", enabled=False)
-    scene.store.subscriptions.remove("gone")
+    scene.store.part(MongoSubscriptions).set_enabled("off", enabled=False)
+    scene.store.part(MongoSubscriptions).remove("gone")
     scene.harness.change("trigger_subscriptions", join_key(scene.tenant, "edited"), match={"types": ["another"]})
 
 
@@ -925,7 +929,7 @@ def _shared(play):
 
     def prepare(scene):
         play.prepare(scene)
-        scene.store.progress.load()
+        scene.store.part(MongoDrainProgress).load()
 
     def act(scene, actor):
         drain_group(actor.faulty, actor.runtime, [scene.tenant])
@@ -978,7 +982,7 @@ def _flag_lost(scene: Scene) -> None:
 
 
 def _two_ticks(_scene: Scene, actor: Actor) -> None:
-    actor.faulty.maintenance.ensure_schema()  # As a worker does when it starts; here there is nothing left to do.
+    actor.faulty.part(MongoSchema).ensure_schema()  # As a worker does when it starts; here there is nothing left to do.
     actor.tick()
 
 

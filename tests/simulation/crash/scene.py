@@ -16,7 +16,7 @@ from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
 from tests.harness.faults import FaultyStore
 from tests.harness.on_mongo import MongoHarness
-from tests.harness.surroundings import KnownBots, KnownProjectors, RecordingHints
+from tests.harness.surroundings import KnownBots, KnownProjectors, RecordingHints, as_observed
 from tests.harness.twin import TwinHarness
 from tests.oracle import Evidence, Execution, Figures, Watch, database_reader, judge, judge_progress, judge_watch
 from tests.simulation.crash.watching import CURSORS, Journal, Notices, Observers
@@ -25,8 +25,8 @@ from tests.simulation.play import WORK
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from tests.harness.base import Document, Harness
     from tests.harness.faults import Fault
     from tests.simulation.crash.plays import Play
@@ -83,7 +83,7 @@ class Scene:
         return scene
 
     @property
-    def store(self) -> TenantStore:
+    def store(self) -> Tenant:
         """The tenant's own store, that nothing strikes."""
         return self.harness.store.tenant(self.tenant)
 
@@ -287,7 +287,7 @@ class Actor:
         self.take_messages()
         dispatch_slices(self.faulty, self.runtime)
         self.take_messages()
-        dispatch_polls(self.faulty, self.runtime)
+        dispatch_polls(as_observed(self.faulty), self.runtime)
         self.take_messages()
 
     def poll(self) -> None:
@@ -298,7 +298,7 @@ class Actor:
     def poll_one(self, consumer_id: str) -> None:
         """Let one consumer observe."""
         if (observer := self.observers.get(consumer_id)) is not None:
-            observe_lifecycle(self.store, self.runtime, observer)
+            observe_lifecycle(as_observed(self.store), self.runtime, observer)
 
     def _watch_on(self) -> None:
         if not self.scene.is_drained():
@@ -313,7 +313,7 @@ class Actor:
                 if kind in WORK:
                     WORK[kind](self.store, self.runtime)
                 elif kind == "wake":
-                    wake_consumers(self.store, self.runtime)
+                    wake_consumers(as_observed(self.store), self.runtime)
                 elif kind == "poll":
                     self.poll_one(argument or "")
 

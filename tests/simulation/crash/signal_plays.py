@@ -10,6 +10,7 @@ from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.running import assigned
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from outbox_core.tasks.store.results import MongoResults
 from tests.simulation.crash.page_plays import _page_play
 from tests.simulation.crash.step_plays import (
     _SENT,
@@ -116,7 +117,7 @@ def _remembers(*ran, **counts):
         yield from _finishes(*ran, values=("one", "two"), **counts)(scene)
         for value in ("one", "two"):
             asked = (_row(scene)["_id"], value)
-            reply = scene.harness.store.results.answers([asked])[asked].reply
+            reply = scene.harness.store.part(MongoResults).answers([asked])[asked].reply
             if f'["{value}"]' not in reply or not scene.store.effects.recipient(FLOW, signal_id=value).has_signal:
                 yield f"the signal {value} is forgotten, or has the reply {reply!r}"
 

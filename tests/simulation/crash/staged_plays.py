@@ -6,6 +6,7 @@ from outbox_core.engine.keys.staged import EVENTS_KEY
 from outbox_core.engine.model.effect import Attributes
 from outbox_core.events.model import NewEvent
 from outbox_core.events.staged_events import relay_tenant, staging_calls
+from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import _staged_if_unique
 from outbox_core.tasks.sending.calls import build_call
@@ -32,13 +33,13 @@ def _stage_and_append(scene, actor):
     calls = staging_calls(
         scene.tenant, actor.runtime, [NewEvent(event_id="staged", attributes=Attributes(source="app", type="thing"))]
     )
-    scene.acknowledge(["staged"], lambda: actor.store.staged.add(calls))
+    scene.acknowledge(["staged"], lambda: actor.store.part(MongoStagedEvents).add(calls))
     _append(scene, actor)
 
 
 def _unreadable_event(scene):
     call = build_call(step, scene.tenant, ("unreadable",), None, {"task_id": "unreadable"})
-    scene.store.staged.add([replace(call, key=EVENTS_KEY)])
+    scene.store.part(MongoStagedEvents).add([replace(call, key=EVENTS_KEY)])
 
 
 def _ran_as_a_task(scene):

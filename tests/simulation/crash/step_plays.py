@@ -13,6 +13,7 @@ from celery import Celery, group
 
 from outbox_core import DurableTask, StepTimeoutError
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import DEFAULT_EVENT_BYTES, DONE_TTL
 from outbox_core.engine.model.chunks import chunk_ids
 from outbox_core.engine.model.flow import NO_FLOW
@@ -108,7 +109,7 @@ def _decline():
 def _reserve(transaction):
     actor = _actor.get()
     card = Card(tenant_id=actor.scene.tenant, card_id=actor.runtime.entropy.token())
-    actor.store.cards.put(card, transaction.transaction)
+    actor.store.part(MongoCards).put(card, transaction.transaction)
     return card.card_id
 
 

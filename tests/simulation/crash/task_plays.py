@@ -9,12 +9,14 @@ from celery import Celery, chord
 
 from outbox_core import DurableTask, Outbox
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.flow import NO_FLOW
 from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.workflows.chords import CHECK, END
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.running.app_tasks import AppTasks
@@ -44,7 +46,7 @@ def _step(self, *_args, retries=0, fails=False, **_kwargs):
 
 
 def _write_card(actor, transaction):
-    actor.store.cards.put(
+    actor.store.part(MongoCards).put(
         Card(tenant_id=actor.scene.tenant, card_id=actor.runtime.entropy.token()), transaction.transaction
     )
 
@@ -231,7 +233,7 @@ def _in_bulk(change):
 
 def _note(scene, actor):
     def write(opened):
-        actor.store.audit.note("effect:signalled", "first", said(operation="same"), opened.transaction)
+        actor.store.part(MongoAuditLog).note("effect:signalled", "first", said(operation="same"), opened.transaction)
 
     retry_transaction(actor.store, actor.runtime, write)
     _run(scene, actor)

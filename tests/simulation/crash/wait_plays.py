@@ -5,6 +5,7 @@ from datetime import timedelta
 from outbox_core.engine.model.dead_letters import AUDIT_WAIT_ENDED
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.operations.tasks.ending_waits import WaitEnder
 from tests.simulation.crash.step_plays import _SENT, _finishes, _note, _play, _row, _run, _stored, _task, _then
 
@@ -23,7 +24,9 @@ def _end_wait(scene, actor):
 
 def _ended_and_audited(scene):
     yield from _finishes(signal=None)(scene)
-    records = [one for one in scene.store.audit.rows(subject=_row(scene)["_id"]) if one.code == AUDIT_WAIT_ENDED]
+    records = [
+        one for one in scene.store.part(MongoAuditLog).rows(subject=_row(scene)["_id"]) if one.code == AUDIT_WAIT_ENDED
+    ]
     changes = [entry for entry in _row(scene)["history"] if entry.get("by")]
     if not records or len(records) != len(changes):
         yield f"the wait was changed {len(changes)} times, with {len(records)} audit records"

@@ -13,11 +13,11 @@ from tests.oracle import REBUILDING, Change, Rebuilt, Told, Watch
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import PollReport
     from outbox_core.observers.events import LifecycleEvent
     from outbox_core.observers.observers import Observation, Observer, Reconciliation
-    from outbox_core.store import TenantStore
     from tests.harness.base import Document
     from tests.harness.faults import FaultyStore
     from tests.oracle import Watcher
@@ -69,11 +69,11 @@ class Journal:
             ended = replace(ended, deleted_at=deleted_at, fresh=bool(answer.seqs) and not tried)
         self.changes[number] = ended
 
-    def delete(self, store: TenantStore, runtime: Runtime, *card_ids: str) -> None:
+    def delete(self, store: Tenant, runtime: Runtime, *card_ids: str) -> None:
         for card_id in card_ids:
             self.change("task:deleted", card_id, lambda: Boards(store, runtime).delete_card(card_id))  # noqa: B023 - called at once
 
-    def restore(self, store: TenantStore, runtime: Runtime, *card_ids: str) -> None:
+    def restore(self, store: Tenant, runtime: Runtime, *card_ids: str) -> None:
         for card_id in card_ids:
             self.change("task:restored", card_id, lambda: Boards(store, runtime).restore_card(card_id))  # noqa: B023 - called at once
 

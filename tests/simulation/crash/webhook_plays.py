@@ -9,6 +9,7 @@ from outbox_core.events.store.model import Backlog
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.endpoints import EndpointGoneError
 from outbox_core.subscriptions.pausing import resume_work, sweep_lifted
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import update_subscription
 from tests.engine.world import first_letter, run_queues
 from tests.harness.examples import said
@@ -37,7 +38,7 @@ def _move(scene, actor):
     update_subscription(store, runtime, scene.tenant, "s", {"vars": {"url": "new"}}, lambda _: None)
     resume_work(store, runtime, Scope(PauseKind.SUBSCRIPTION, scene.tenant, "s"), said(by=actor.name))
     sweep_lifted(store, runtime)
-    subscriptions = store.tenant(scene.tenant).subscriptions
+    subscriptions = store.tenant(scene.tenant).part(MongoSubscriptions)
     if due := subscriptions.due_deliveries(Backlog("", 0), ["bot"]).get("s"):
         subscriptions.advance_deliveries(due, scene.harness.now() - _HOLD)
     run_queues(store, runtime, scene.tenant)

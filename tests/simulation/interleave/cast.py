@@ -12,12 +12,12 @@ from tests.simulation.interleave.scheduler import Budget
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from tests.simulation.interleave.stage import Stage
 
     Judge = Callable[[], None]
-    Play = Callable[[TenantStore, Runtime], object]
+    Play = Callable[[Tenant, Runtime], object]
 
 AN_HOUR = 3600.0
 LEASE, GRACE = timedelta(seconds=61), timedelta(seconds=31)

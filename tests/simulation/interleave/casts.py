@@ -7,13 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import Step, drain_group, drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
@@ -26,9 +29,9 @@ from tests.simulation.play import append, drain_whole, run_turn
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Run
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
 def appends(stage: Stage, *event_ids: str, **more: Any) -> Play:
     """Return a writer that appends until it has its answer."""
 
-    def played(store: TenantStore, runtime: Runtime) -> None:
+    def played(store: Tenant, runtime: Runtime) -> None:
         stage.unclear.update(event_ids)
         append_events(store, runtime, [new_event(event_id, **more) for event_id in event_ids])
         stage.acknowledged.update(event_ids)
@@ -56,7 +59,7 @@ def carded(stage: Stage, *labels: str) -> None:
 
     def put(first: Stage) -> None:
         with first.store.transactions.begin() as transaction:
-            first.store.cards.put(Card(tenant_id=ACME, card_id="c1", labels=labels), transaction)
+            first.store.part(MongoCards).put(Card(tenant_id=ACME, card_id="c1", labels=labels), transaction)
             transaction.commit()
 
     stage.at_first(put)
@@ -176,7 +179,7 @@ def two_drains_before_an_event_that_fails(stage: Stage) -> Judge:
     appended(stage, "good")
     appended(stage, "bad", type="bad")
 
-    def failing(store: TenantStore) -> TenantStore:
+    def failing(store: Tenant) -> Tenant:
         def check(effect: Any) -> None:
             if effect.event_id == "bad" and effect.kind == "launch":
                 raise RuntimeError("fails every time")
@@ -258,7 +261,7 @@ def a_one_shot_whose_label_comes_back(stage: Stage) -> Judge:
     carded(stage, "go", "keep")
     materialized(stage, "a", source="board", subject="c1", labels=("go",), action="labeled")
 
-    def label(store: TenantStore, runtime: Runtime) -> None:
+    def label(store: Tenant, runtime: Runtime) -> None:
         stage.unclear.add("again")
         Boards(store, runtime).label_card("c1", event_id="again", add=["go"])
         drain_tenant(store, runtime)
@@ -271,10 +274,10 @@ def a_one_shot_whose_label_comes_back(stage: Stage) -> Judge:
         stage.come_to_rest()
         stage.judge()
         # The label was added, and told of, in one transaction, or it was on the card still.
-        arms = 1 + len(stage.store.log.find(["again"]))
+        arms = 1 + len(stage.store.part(MongoEventLog).find(["again"]))
         outcomes = [row["outcome"] for row in stage.harness.raw("trigger_effects")]
         assert outcomes.count("delivered") == arms, f"armed {arms} times, launched {outcomes}"
-        assert stage.store.cards.get("c1").labels == ("keep",)
+        assert stage.store.part(MongoCards).get("c1").labels == ("keep",)
 
     return judge
 
@@ -300,19 +303,19 @@ def two_one_shots_of_one_label(stage: Stage) -> Judge:
     return judge
 
 
-def _a_rule_that_begins(stage: Stage, begin: Callable[[TenantStore, str], object]) -> Judge:
+def _a_rule_that_begins(stage: Stage, begin: Callable[[Tenant, str], object]) -> Judge:
     rule(stage, "old")
     appended(stage, "early", type="early")
     kinds = ("first", "second")
 
     def writes(kind: str) -> Play:
-        def write(store: TenantStore, runtime: Runtime) -> None:
+        def write(store: Tenant, runtime: Runtime) -> None:
             appends(stage, kind, type=kind)(store, runtime)
             stage.tell(f"has {kind}")
 
         return write
 
-    def start(store: TenantStore, _: Runtime) -> None:
+    def start(store: Tenant, _: Runtime) -> None:
         stage.tell("asked")
         begin(store, "new")
         stage.tell("answered")
@@ -403,7 +406,7 @@ def two_shared_turns_and_a_drain(stage):
     """Shared drains race each other and a separate one (E12, E13, E25)."""
     rule(stage)
     appended(stage, "a", "b")
-    stage.at_first(lambda first: first.store.progress.load())
+    stage.at_first(lambda first: first.store.part(MongoDrainProgress).load())
     shared_turn(stage, "turn-1")
     shared_turn(stage, "turn-2")
     stage.actor("drain", drain_tenant)
@@ -415,7 +418,7 @@ def an_append_races_a_shared_turn(stage):
     """An append that sends no hint, because the flag is still set, needs no tick (E16)."""
     rule(stage)
     appended(stage, "a")
-    stage.at_first(lambda first: first.store.progress.load())
+    stage.at_first(lambda first: first.store.part(MongoDrainProgress).load())
     shared_turn(stage, "turn")
     shared_turn(stage, "duplicate")
     stage.actor("writer", appends(stage, "b"))
@@ -449,7 +452,7 @@ def a_stop_gives_back_while_another_claims(stage: Stage) -> Judge:
     stage.actor("worker-1", run_slice)
     stage.actor("worker-2", run_slice)
 
-    def stop(_: TenantStore, runtime: Runtime) -> None:
+    def stop(_: Tenant, runtime: Runtime) -> None:
         del runtime
         stage.scheduler.pause("stop")
         stage.stopping.add("worker-1")
@@ -480,7 +483,7 @@ def a_transaction_that_stalls_and_two_drains(stage: Stage) -> Judge:
     """A transaction's number is a hole until it commits; filled, its body runs again (E02, E04)."""
     rule(stage)
 
-    def write(store: TenantStore, runtime: Runtime) -> None:
+    def write(store: Tenant, runtime: Runtime) -> None:
         stage.unclear.add("inside")
 
         def body(transaction: OutboxTransaction) -> None:
@@ -545,7 +548,7 @@ def a_promotion_and_a_reclaimer(stage: Stage) -> Judge:
     def judge() -> None:
         stage.come_to_rest()
         stage.judge()
-        card = stage.store.cards.get("c1")
+        card = stage.store.part(MongoCards).get("c1")
         assert (card.bot, card.version) == ("bot", 2)
 
     return judge
@@ -558,8 +561,8 @@ def a_rule_is_disabled_while_its_rows_run(stage: Stage) -> Judge:
     rule(stage, promised=Rule(sub_id="s", types=frozenset({"thing"}), rests=rests))
     materialized(stage, "a")
 
-    def switch(store: TenantStore, runtime: Runtime) -> None:
-        store.subscriptions.set_enabled("s", enabled=False)
+    def switch(store: Tenant, runtime: Runtime) -> None:
+        store.part(MongoSubscriptions).set_enabled("s", enabled=False)
         enable_subscription(store, "s")
         stage.unclear.add("after")
         append_events(store, runtime, [new_event("after")])
@@ -573,7 +576,7 @@ def a_rule_is_disabled_while_its_rows_run(stage: Stage) -> Judge:
             # Left disabled, it owes nothing to what it was to be enabled for.
             enable_subscription(stage.store, "s")
         stage.come_to_rest()
-        after = stage.store.log.find(["after"])
+        after = stage.store.part(MongoEventLog).find(["after"])
         rows = {row["event_id"] for row in stage.harness.raw("trigger_effects")}
         assert stage.scheduler.faults or stage.scheduler.dead or rows == {"a", *after}
         if rows == {"a", *after}:

@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.feature_runtime import LifecycleListeners
 from outbox_core.observers.consumers import Poll, Start
 from outbox_core.observers.observers import Observer
@@ -15,6 +16,7 @@ from outbox_core.observers.ticks import prune_lifecycle
 from tests.harness.base import ACME
 from tests.harness.examples import said
 from tests.harness.lifecycle import tell_many
+from tests.harness.surroundings import as_observed
 from tests.simulation.interleave.cast import AN_HOUR, CONSUMER_BEAT, CONSUMER_LEASE, LEASE, consumer_cast
 from tests.simulation.interleave.scheduler import Budget
 from tests.simulation.observing import delete, put_cards, restore
@@ -23,11 +25,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import datetime
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import PollReport
     from outbox_core.observers.events import LifecycleEvent
     from outbox_core.observers.observers import Observation, Reconciliation
-    from outbox_core.store import TenantStore
     from tests.harness.base import Document
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
@@ -72,20 +74,20 @@ class View:
     def polls(self, times: int = 1) -> Play:
         """Return who polls so many times."""
 
-        def play(store: TenantStore, runtime: Runtime) -> None:
+        def play(store: Tenant, runtime: Runtime) -> None:
             for _ in range(times):
-                self.reports.append(observe_lifecycle(store, runtime, self.observer))
+                self.reports.append(observe_lifecycle(as_observed(store), runtime, self.observer))
 
         return play
 
     def rest(self) -> None:
         """Poll until nothing is left to do, over every wait; then everything must have been told, or accounted for."""
         stage = self.stage
-        stage.store.consumers.set_paused(None, said(), paused=False)
+        as_observed(stage.store).consumers.set_paused(None, said(), paused=False)
         for _ in range(40):
             # A lease of who has died runs out, so does whatever wait was noted.
             stage.harness.advance(timedelta(minutes=16))
-            if observe_lifecycle(stage.store, stage.runtime(), self.observer).poll is Poll.IDLE:
+            if observe_lifecycle(as_observed(stage.store), stage.runtime(), self.observer).poll is Poll.IDLE:
                 break
         else:
             raise AssertionError("there is no rest")
@@ -101,7 +103,7 @@ class View:
         for event in self.stage.read("lifecycle_outbox"):
             seen = event["event_id"] in told | passed | parked or event["sequence"] <= max(heads, default=0)
             assert seen, f"{event['event_id']} was skipped: told {told}, passed {passed}, heads {heads}"
-        head = self.stage.store.stream.head()
+        head = as_observed(self.stage.store).stream.head()
         cursor = (self.stage.database.documents("lifecycle_consumer_cursors").get(KEY) or {}).get("last_acked_sequence")
         assert cursor == head, f"the cursor is {cursor}, the head {head}"
 
@@ -115,7 +117,7 @@ class View:
 
     def require_live(self) -> None:
         """What it holds is what is live."""
-        live = {card.card_id for card in self.stage.store.cards.live()}
+        live = {card.card_id for card in self.stage.store.part(MongoCards).live()}
         assert self.cards == live, f"it holds {self.cards}, live are {live}"
 
     def _observe(self, told: Observation) -> None:
@@ -184,7 +186,7 @@ def deleted(stage: Stage, *card_ids: str, live: tuple[str, ...] = (), register: 
     def prepare(first: Stage) -> None:
         put_cards(first.store, *card_ids, *live)
         if register:
-            first.store.consumers.register("cache", Start.BEGINNING, "test")
+            as_observed(first.store).consumers.register("cache", Start.BEGINNING, "test")
         delete(first.store, first.runtime(), *card_ids)
 
     stage.at_first(prepare)
@@ -197,7 +199,7 @@ def deletes(*card_ids: str) -> Play:
 
 def asks(call: Callable[[Any], object]) -> Play:
     """Return an operator who does something to the consumers."""
-    return lambda store, _: call(store.consumers)
+    return lambda store, _: call(as_observed(store).consumers)
 
 
 @consumer_cast(Budget(waits=0, times=(CONSUMER_LEASE,)), most=300)
@@ -253,9 +255,9 @@ def a_poller_a_retirement_and_a_return(stage: Stage) -> Judge:
     deleted(stage, "c1", "c2", live=("c3",))
     view = View(stage, "c1", "c2", "c3", strict=False)
 
-    def leave(store: TenantStore, _: Runtime) -> None:
-        store.consumers.retire("cache", "ann", "")
-        store.consumers.register("cache", Start.BEGINNING, "ann")
+    def leave(store: Tenant, _: Runtime) -> None:
+        as_observed(store).consumers.retire("cache", "ann", "")
+        as_observed(store).consumers.register("cache", Start.BEGINNING, "ann")
 
     stage.actor("worker", view.polls(2))
     stage.actor("person", leave)
@@ -263,7 +265,7 @@ def a_poller_a_retirement_and_a_return(stage: Stage) -> Judge:
     def judge() -> None:
         store = stage.store
         if stage.scheduler.dead or stage.scheduler.faults:
-            store.consumers.register("cache", Start.BEGINNING, "ann")
+            as_observed(store).consumers.register("cache", Start.BEGINNING, "ann")
         view.rest()
         returned = sum("consumer-registered" in row["code"] for row in stage.read("run_audit")) > 1
         assert (not returned) or any("reconciles: reconciliation was requested" in told for told in stage.told)
@@ -285,7 +287,7 @@ def two_deleters_of_one_card_and_a_poller(stage: Stage) -> Judge:
         def committed(self, event: LifecycleEvent) -> None:
             notices.append(event)
 
-    def delete_it(store: TenantStore, runtime: Runtime) -> None:
+    def delete_it(store: Tenant, runtime: Runtime) -> None:
         stage.unclear.add("c1")
         changed = Boards(store, replace(runtime, listeners=Outlets())).delete_card("c1")
         told.append(changed.card.deleted_at)
@@ -329,7 +331,7 @@ def two_deleters_of_two_cards_and_a_poller(stage: Stage) -> Judge:
 @consumer_cast(Budget(waits=0), transient=True, most=250)
 def events_commit_while_a_poll_reads(stage: Stage) -> Judge:
     """Between the head and the rows, in the second reading as well: no number that is new passes for one gone (L12)."""
-    stage.at_first(lambda first: first.store.consumers.register("cache", Start.BEGINNING, "test"))
+    stage.at_first(lambda first: as_observed(first.store).consumers.register("cache", Start.BEGINNING, "test"))
     stage.at_first(lambda first: tell_many(first.store, 1))
     whole_stream(stage)
     view = View(stage)
@@ -350,7 +352,7 @@ def a_delete_its_restore_and_a_poller(stage: Stage) -> Judge:
     whole_stream(stage)
     view = View(stage, "c1")
 
-    def change(store: TenantStore, runtime: Runtime) -> None:
+    def change(store: Tenant, runtime: Runtime) -> None:
         delete(store, runtime, "c1")
         restore(store, runtime, "c1")
 
@@ -372,7 +374,7 @@ def _aged(stage: Stage) -> None:
 
 
 def _prunes(stage: Stage) -> None:
-    stage.actor("prune", lambda _, runtime: prune_lifecycle(stage.stores["prune"], runtime))
+    stage.actor("prune", lambda _, runtime: prune_lifecycle(as_observed(stage.stores["prune"]), runtime))
 
 
 @consumer_cast(Budget(waits=0), transient=True)
@@ -382,15 +384,15 @@ def a_registration_races_a_prune(stage: Stage) -> Judge:
     _aged(stage)
     view = View(stage, "c1", "c2", "c3")
 
-    def join(store: TenantStore, runtime: Runtime) -> None:
-        store.consumers.register("cache", Start.BEGINNING, "ann")
+    def join(store: Tenant, runtime: Runtime) -> None:
+        as_observed(store).consumers.register("cache", Start.BEGINNING, "ann")
         view.polls(2)(store, runtime)
 
     stage.actor("newcomer", join)
     _prunes(stage)
 
     def judge() -> None:
-        stage.store.consumers.register("cache", Start.BEGINNING, "ann")
+        as_observed(stage.store).consumers.register("cache", Start.BEGINNING, "ann")
         view.rest()
         view.require_live()
 
@@ -460,16 +462,16 @@ def a_replay_that_fails_races_a_resolution(stage: Stage) -> Judge:
 def _replayed(stage: Stage, *fails: str) -> Judge:
     def park(first: Stage) -> None:
         deleted_before(first)
-        consumers = first.store.consumers
+        consumers = as_observed(first.store).consumers
         taken = consumers.lease("cache", "first:1", timedelta(seconds=15))
         assert taken is not None
-        (entry, _) = first.store.stream.read_after(0, 10).entries
+        (entry, _) = as_observed(first.store).stream.read_after(0, 10).entries
         assert consumers.dead_letter(taken, entry, read=None, attempts=10, failure_class="ValueError")
         assert consumers.release(taken, idle=False, delay=timedelta(0))
 
     def deleted_before(first: Stage) -> None:
         put_cards(first.store, "c1", "c2")
-        first.store.consumers.register("cache", Start.BEGINNING, "test")
+        as_observed(first.store).consumers.register("cache", Start.BEGINNING, "test")
         delete(first.store, first.runtime(), "c1", "c2")
 
     stage.at_first(park)
@@ -490,10 +492,10 @@ def _replayed(stage: Stage, *fails: str) -> Judge:
 
     stage.watches.append(settled)
 
-    def ask(store: TenantStore, _: Runtime) -> None:
+    def ask(store: Tenant, _: Runtime) -> None:
         event_id = letter()["event_id"]
-        asked.append(store.consumers.ask_replay("cache", event_id, "ann", ""))
-        asked.append(store.consumers.resolve("cache", event_id, "ann", ""))
+        asked.append(as_observed(store).consumers.ask_replay("cache", event_id, "ann", ""))
+        asked.append(as_observed(store).consumers.resolve("cache", event_id, "ann", ""))
 
     stage.actor("worker-1", view.polls())
     stage.actor("person", ask)
@@ -516,10 +518,10 @@ def _intervened(stage: Stage, call: Callable[[Any], object], *, reconciles: bool
     deleted(stage, "c1", "c2", live=("c3",))
     if reconciles:
         # It is at one already when it is asked for another.
-        stage.at_first(lambda first: first.store.consumers.require_reconcile("cache", "ann", ""))
+        stage.at_first(lambda first: as_observed(first.store).consumers.require_reconcile("cache", "ann", ""))
     view = View(stage, "c1", "c2", "c3", strict=False)
 
-    def intervene(store: TenantStore, runtime: Runtime) -> None:
+    def intervene(store: Tenant, runtime: Runtime) -> None:
         asks(call)(store, runtime)
         stage.tell("answered")
 
@@ -556,9 +558,9 @@ def a_pause_and_a_resume_race_a_poll_and_a_delete(stage: Stage) -> Judge:
     deleted(stage, "c1", "c2", live=("c3",))
     view = View(stage, "c1", "c2", "c3")
 
-    def switch(store: TenantStore, _: Runtime) -> None:
-        store.consumers.set_paused(["cache"], said(), paused=True)
-        store.consumers.set_paused(None, said(), paused=False)
+    def switch(store: Tenant, _: Runtime) -> None:
+        as_observed(store).consumers.set_paused(["cache"], said(), paused=True)
+        as_observed(store).consumers.set_paused(None, said(), paused=False)
 
     stage.actor("worker", view.polls(2))
     stage.actor("person", switch)
@@ -584,8 +586,8 @@ def a_reconciliation_races_a_delete_and_a_restore(stage: Stage) -> Judge:
     stage.at_first(prepare)
     view = View(stage)
 
-    def join(store: TenantStore, runtime: Runtime) -> None:
-        store.consumers.register("cache", Start.LATEST, "ann")
+    def join(store: Tenant, runtime: Runtime) -> None:
+        as_observed(store).consumers.register("cache", Start.LATEST, "ann")
         view.polls(2)(store, runtime)
 
     stage.actor("newcomer", join)
@@ -593,7 +595,7 @@ def a_reconciliation_races_a_delete_and_a_restore(stage: Stage) -> Judge:
     stage.actor("writer-2", lambda store, runtime: restore(store, runtime, "c1"))
 
     def judge() -> None:
-        stage.store.consumers.register("cache", Start.LATEST, "ann")
+        as_observed(stage.store).consumers.register("cache", Start.LATEST, "ann")
         view.rest()
         view.require_live()
         assert any("reconciles" in told for told in stage.told)

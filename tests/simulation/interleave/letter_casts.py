@@ -12,6 +12,7 @@ from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.dead_letters import settle_dead_letters
 from outbox_core.operations.replay import RateLimiter
+from tests.harness.surroundings import as_observed
 from tests.oracle import DELIVERED, Rest, Rule
 from tests.simulation.interleave.cast import LEASE, cast
 from tests.simulation.interleave.casts import materialized, rule
@@ -21,8 +22,8 @@ from tests.simulation.play import run_whole
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.feature_runtime import Runtime
-    from outbox_core.store import TenantStore
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
 
@@ -46,9 +47,11 @@ def _settles(name: str, settling: Settling, until: datetime) -> Play:
     """Return an operator who settles the letters one by one."""
     said = OperatorRequest(by=name, why="mended", operation=name)
 
-    def play(store: TenantStore, runtime: Runtime) -> None:
+    def play(store: Tenant, runtime: Runtime) -> None:
         # A letter a page.
-        settle_dead_letters(store, runtime, settling, said, DeadFilter(until=until), limiter=RateLimiter(runtime, 1))
+        settle_dead_letters(
+            as_observed(store), runtime, settling, said, DeadFilter(until=until), limiter=RateLimiter(runtime, 1)
+        )
 
     return play
 

@@ -12,9 +12,11 @@ from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.store.protocols import Settled
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.local.memory.store import MemoryStore
 from outbox_core.observers.store.protocols import StreamPage
 from outbox_core.subscriptions.drain import drain_tenant
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.faults import FaultyStore, When
 from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints, new_runtime
@@ -30,11 +32,10 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import Claim, NewEffect
     from outbox_core.engine.model.outcomes import Settlement
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import Event
     from outbox_core.feature_runtime import Runtime
     from outbox_core.local.memory.clock import MemoryClock
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Bot, Run
     from tests.harness.base import Document
     from tests.simulation.interleave.scheduler import Actor, Scheduler
@@ -79,7 +80,7 @@ class SteppedStore(FaultyStore):
     is a step of its own, and the runs of a settle come before its rows.
     """
 
-    def __init__(self, store: MongoStore, stage: Stage) -> None:
+    def __init__(self, store: Store, stage: Stage) -> None:
         super().__init__(store)
         self._stage = stage
         self._scheduler = stage.scheduler
@@ -333,7 +334,7 @@ class Stage:
         self.harness = TwinHarness(limits, CountingEntropy(prefix))
         self.database = self.harness._twin.storage
         self.clocks: dict[str, ActorClock] = {}
-        self.stores: dict[str, MongoStore] = {}
+        self.stores: dict[str, Store] = {}
         self.hints = Messages()
         self.messages = self.hints.sent
         self.rules: tuple[Rule, ...] = ()
@@ -357,7 +358,7 @@ class Stage:
         self._hashes: dict[int, tuple[object, int]] = {}
 
     @property
-    def store(self) -> TenantStore:
+    def store(self) -> Tenant:
         """The handle of who prepares and who looks afterwards: its calls are no steps."""
         return self.harness.acme
 
@@ -393,11 +394,11 @@ class Stage:
     def actor(
         self,
         name: str,
-        play: Callable[[TenantStore, Runtime], object],
+        play: Callable[[Tenant, Runtime], object],
         *,
         skew: float = 0.0,
         rate: float = 1.0,
-        change: Callable[[TenantStore], TenantStore] = lambda store: store,
+        change: Callable[[Tenant], Tenant] = lambda store: store,
     ) -> None:
         """Add a process that plays on its own handle of the store, under its own clock."""
         clock = self.clocks[name] = ActorClock(self.harness.server_clock, self.scheduler, skew, rate)
@@ -432,7 +433,7 @@ class Stage:
     def listener(self, name: str, messages: int = 2) -> None:
         """Add a worker that takes so many messages, each at any time after it was sent."""
 
-        def listen(store: TenantStore, runtime: Runtime) -> None:
+        def listen(store: Tenant, runtime: Runtime) -> None:
             for _ in range(messages):
                 self.scheduler.pause("message", ready=lambda: bool(self.messages) or self.scheduler.all_over_but(name))
                 if self.messages:
@@ -575,8 +576,8 @@ class Stage:
             self.harness.advance(timedelta(minutes=11))
             report = drain_tenant(self.store, runtime)
             run_slice(self.store, runtime)
-            drained = report is not None and report.reached_seq == self.store.log.head().last_seq
-            if drained and self.store.effects.next_due() is None:
+            drained = report is not None and report.reached_seq == self.store.part(MongoEventLog).head().last_seq
+            if drained and self.store.part(MongoAdministeredEffects).next_due() is None:
                 return
         raise AssertionError("there is no rest")
 

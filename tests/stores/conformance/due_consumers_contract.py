@@ -10,6 +10,7 @@ import pytest
 from outbox_core.observers.consumers import Start
 from tests.harness.examples import said
 from tests.harness.lifecycle import CURSORS, LEASE, begun, deletion, lease, register, row, tell, tell_many
+from tests.harness.surroundings import as_observed
 
 if TYPE_CHECKING:
     from tests.harness.base import Harness
@@ -20,15 +21,15 @@ DAY = timedelta(days=1)
 
 
 def due(harness: Harness, *names: str, limit: int = 100) -> list[tuple[str, str]]:
-    return sorted(harness.store.maintenance.due_consumers(names or ("cache",), HOLD, limit))
+    return sorted(as_observed(harness.store).maintenance.due_consumers(names or ("cache",), HOLD, limit))
 
 
 def level(harness: Harness, name: str = "cache") -> None:
     """Have a consumer that has acknowledged everything, and is due."""
     store = harness.acme
     taken = begun(store, name)
-    assert store.consumers.acknowledge(taken, read=0, sequence=store.stream.head())
-    assert store.consumers.release(taken, idle=True, delay=timedelta(0))
+    assert as_observed(store).consumers.acknowledge(taken, read=0, sequence=as_observed(store).stream.head())
+    assert as_observed(store).consumers.release(taken, idle=True, delay=timedelta(0))
 
 
 @pytest.mark.promise("L15")
@@ -106,7 +107,7 @@ def test_a_consumer_that_must_reconcile_has_something_to_do(harness: Harness, fi
 def test_a_consumer_that_failed_is_put_off_to_its_next_try_and_is_not_idle(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     taken = begun(harness.acme)
-    consumers = harness.acme.consumers
+    consumers = as_observed(harness.acme).consumers
     assert consumers.fail(taken, event_id="e", attempts=4, delay=timedelta(minutes=5), failure_class="KeyError")
     assert consumers.release(taken, idle=False, delay=timedelta(0))
     assert due(harness) == []
@@ -120,7 +121,7 @@ def test_a_consumer_that_failed_is_put_off_to_its_next_try_and_is_not_idle(harne
 @pytest.mark.promise("L11")
 def test_a_consumer_with_a_dead_letter_to_replay_is_due_although_nothing_else_is_to_do(harness: Harness) -> None:
     (event,) = tell_many(harness.acme, 1)
-    taken, consumers = begun(harness.acme), harness.acme.consumers
+    taken, consumers = begun(harness.acme), as_observed(harness.acme).consumers
     assert consumers.dead_letter(taken, event, read=0, attempts=10, failure_class="KeyError")
     assert consumers.release(taken, idle=False, delay=timedelta(0))
     assert due(harness) == []
@@ -131,7 +132,7 @@ def test_a_consumer_with_a_dead_letter_to_replay_is_due_although_nothing_else_is
 @pytest.mark.promise("L14", "L15")
 def test_retired_paused_stopped_leased_and_unrequested_consumers_are_left_alone(harness: Harness) -> None:
     tell_many(harness.acme, 1)
-    consumers = harness.acme.consumers
+    consumers = as_observed(harness.acme).consumers
     names = ("leased", "paused", "retired", "stopped", "stranger")
     for name in names:
         register(harness.acme, name)
@@ -153,7 +154,7 @@ def test_no_more_are_offered_than_asked_for_and_the_rest_stays_due(harness: Harn
     for tenant in ("t1", "t2", "t3"):
         store = harness.store.tenant(tenant)
         tell_many(store, 1)
-        store.consumers.register("cache", Start.BEGINNING, "ann")
+        as_observed(store).consumers.register("cache", Start.BEGINNING, "ann")
         harness.advance(SECOND)
     assert [due(harness, limit=2), due(harness, limit=2)] == [[("t1", "cache"), ("t2", "cache")], [("t3", "cache")]]
     assert due(harness, "nobody") == []

@@ -12,6 +12,7 @@ import pytest
 from outbox_core.errors import ContentionError, EventConflictError, InvalidInputError
 from outbox_core.observers.events import CARD_RESTORED, LifecycleEvent, PriorStatus, UnreadableEvent
 from tests.harness.lifecycle import deletion, tell, tell_many
+from tests.harness.surroundings import as_observed
 
 if TYPE_CHECKING:
     from outbox_core.observers.store.protocols import StreamPage
@@ -33,7 +34,7 @@ def test_events_are_numbered_from_one_and_read_back_as_they_were_written(harness
         deletion(1, event_type=CARD_RESTORED, prior_status=PriorStatus.DELETED),
         deletion(2, prior_column=""),
     )
-    page = harness.acme.stream.read_after(0, 10)
+    page = as_observed(harness.acme).stream.read_after(0, 10)
     assert list(page.entries) == told
     assert (page.head, sequences(page)) == (3, [1, 2, 3])
     assert [event.event_id for event in told] == [
@@ -69,8 +70,8 @@ def test_a_stored_event_has_the_fixed_keys_and_no_others(harness: Harness) -> No
 def test_a_number_whose_transaction_is_rolled_back_is_given_again(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     with harness.acme.transactions.begin() as transaction:
-        assert harness.acme.stream.append(deletion(2), transaction).sequence == 2
-    assert harness.acme.stream.head() == 1
+        assert as_observed(harness.acme).stream.append(deletion(2), transaction).sequence == 2
+    assert as_observed(harness.acme).stream.head() == 1
     assert tell(harness.acme, deletion(3))[0].sequence == 2
 
 
@@ -80,11 +81,13 @@ def test_of_two_transactions_that_append_the_later_one_is_rolled_back(harness: H
     store = harness.acme
     tell_many(store, earlier)
     with store.transactions.begin() as first:
-        store.stream.append(deletion(8), first)
+        as_observed(store).stream.append(deletion(8), first)
         with store.transactions.begin() as second, pytest.raises(ContentionError):
-            store.stream.append(deletion(9), second)
+            as_observed(store).stream.append(deletion(9), second)
         first.commit()
-    assert [entry.event_id for entry in store.stream.read_after(earlier, 10).entries] == [deletion(8).event_id]
+    assert [entry.event_id for entry in as_observed(store).stream.read_after(earlier, 10).entries] == [
+        deletion(8).event_id
+    ]
 
 
 @pytest.mark.promise("L03")
@@ -92,22 +95,22 @@ def test_an_event_id_that_exists_is_refused_and_its_number_is_given_again(harnes
     store = harness.acme
     tell_many(store, 1)
     with store.transactions.begin() as transaction, pytest.raises(EventConflictError) as refused:
-        store.stream.append(deletion(1), transaction)
+        as_observed(store).stream.append(deletion(1), transaction)
     assert refused.value.duplicates == {deletion(1).event_id}
     assert tell_many(store, 1, first=2)[0].sequence == 2
-    assert store.stream.head() == 2
+    assert as_observed(store).stream.head() == 2
 
 
 @pytest.mark.promise("L19")
 def test_a_type_that_is_not_registered_is_refused_at_write(harness: Harness) -> None:
     with harness.acme.transactions.begin() as transaction, pytest.raises(InvalidInputError, match="task:archived"):
-        harness.acme.stream.append(deletion(event_type="task:archived"), transaction)
-    assert harness.acme.stream.head() == 0
+        as_observed(harness.acme).stream.append(deletion(event_type="task:archived"), transaction)
+    assert as_observed(harness.acme).stream.head() == 0
 
 
 @pytest.mark.promise("L05")
 def test_a_page_holds_what_follows_ascending_up_to_its_limit_and_its_head(harness: Harness) -> None:
-    stream = harness.acme.stream
+    stream = as_observed(harness.acme).stream
     assert (stream.read_after(0, 10).head, stream.floor()) == (0, 1)
     tell_many(harness.acme, 5)
     assert sequences(stream.read_after(0, 3)) == [1, 2, 3]
@@ -120,11 +123,11 @@ def test_a_page_holds_what_follows_ascending_up_to_its_limit_and_its_head(harnes
 def test_uncommitted_events_are_invisible(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.stream.append(deletion(2), transaction)
-        assert harness.acme.stream.head() == 1
-        assert sequences(harness.acme.stream.read_after(0, 10)) == [1]
+        as_observed(harness.acme).stream.append(deletion(2), transaction)
+        assert as_observed(harness.acme).stream.head() == 1
+        assert sequences(as_observed(harness.acme).stream.read_after(0, 10)) == [1]
         transaction.commit()
-    assert sequences(harness.acme.stream.read_after(0, 10)) == [1, 2]
+    assert sequences(as_observed(harness.acme).stream.read_after(0, 10)) == [1, 2]
 
 
 @pytest.mark.promise("L04", "L12")
@@ -136,7 +139,7 @@ def test_a_reader_beside_writers_misses_no_number_up_to_the_head_that_it_reads(h
     def poll() -> tuple[int, int]:
         cursor, polls, wrong = 0, 0, 0
         while not over.is_set() or cursor < 60:
-            page = harness.other_process().tenant("acme").stream.read_after(cursor, 7)
+            page = as_observed(harness.other_process().tenant("acme")).stream.read_after(cursor, 7)
             wrong += sequences(page) != list(range(cursor + 1, min(page.head, cursor + 7) + 1))
             cursor, polls = cursor + len(page.entries), polls + 1
         return polls, wrong
@@ -165,7 +168,7 @@ def test_an_event_that_does_not_decode_is_distinguished_and_stops_no_neighbour(
 ) -> None:
     told = tell_many(harness.acme, 3)
     harness.change(OUTBOX, f"acme|{told[1].event_id}", **{field: value})
-    first, broken, third = harness.acme.stream.read_after(0, 10).entries
+    first, broken, third = as_observed(harness.acme).stream.read_after(0, 10).entries
     assert (first, third) == (told[0], told[2])
     assert isinstance(broken, UnreadableEvent)
     assert (broken.sequence, broken.unknown) == (2, False)
@@ -176,7 +179,7 @@ def test_an_event_that_does_not_decode_is_distinguished_and_stops_no_neighbour(
 def test_an_event_without_a_usable_id_is_named_by_its_number(harness: Harness) -> None:
     told = tell_many(harness.acme, 1)
     harness.change(OUTBOX, f"acme|{told[0].event_id}", event_id=None)
-    (broken,) = harness.acme.stream.read_after(0, 10).entries
+    (broken,) = as_observed(harness.acme).stream.read_after(0, 10).entries
     assert isinstance(broken, UnreadableEvent)
     assert broken.event_id == "#sequence.1"
 
@@ -186,7 +189,7 @@ def test_an_event_without_a_usable_id_is_named_by_its_number(harness: Harness) -
 def test_an_event_of_a_newer_version_is_unknown_and_not_a_failure(harness: Harness, field: str, value: object) -> None:
     told = tell_many(harness.acme, 2)
     harness.change(OUTBOX, f"acme|{told[0].event_id}", **{field: value})
-    newer, known = harness.acme.stream.read_after(0, 10).entries
+    newer, known = as_observed(harness.acme).stream.read_after(0, 10).entries
     assert isinstance(newer, UnreadableEvent)
     assert (newer.unknown, newer.event_id) == (True, told[0].event_id)
     assert isinstance(known, LifecycleEvent)
@@ -196,12 +199,12 @@ def test_an_event_of_a_newer_version_is_unknown_and_not_a_failure(harness: Harne
 def test_a_field_of_an_event_that_this_version_does_not_know_is_ignored(harness: Harness) -> None:
     told = tell_many(harness.acme, 1)
     harness.change(OUTBOX, f"acme|{told[0].event_id}", shade="blue")
-    assert list(harness.acme.stream.read_after(0, 10).entries) == told
+    assert list(as_observed(harness.acme).stream.read_after(0, 10).entries) == told
 
 
 @pytest.mark.promise("L13")
 def test_pruning_runs_from_the_lowest_number_to_the_first_recent_or_unacknowledged_event(harness: Harness) -> None:
-    stream = harness.acme.stream
+    stream = as_observed(harness.acme).stream
     tell_many(harness.acme, 6)
     harness.advance(timedelta(days=20))
     tell_many(harness.acme, 2, first=7)
@@ -222,8 +225,8 @@ def test_pruning_stops_at_the_first_young_event_although_an_old_one_follows(harn
     told = tell_many(harness.acme, 4)
     harness.advance(timedelta(days=31))
     harness.change(OUTBOX, f"acme|{told[2].event_id}", occurred_at=harness.now())
-    assert harness.acme.stream.prune(4, MONTH, 100) == 2
-    assert sequences(harness.acme.stream.read_after(0, 10)) == [3, 4]
+    assert as_observed(harness.acme).stream.prune(4, MONTH, 100) == 2
+    assert sequences(as_observed(harness.acme).stream.read_after(0, 10)) == [3, 4]
 
 
 @pytest.mark.promise("L13")
@@ -231,4 +234,4 @@ def test_an_undecodable_event_is_pruned_with_its_neighbours(harness: Harness) ->
     told = tell_many(harness.acme, 3)
     harness.advance(timedelta(days=31))
     harness.change(OUTBOX, f"acme|{told[1].event_id}", occurred_at=None)
-    assert harness.acme.stream.prune(3, MONTH, 100) == 3
+    assert as_observed(harness.acme).stream.prune(3, MONTH, 100) == 3

@@ -11,10 +11,10 @@ import pytest
 
 from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.events.model import Mark, Poison
+from outbox_core.events.store.log import MongoDrainProgress
 from outbox_core.events.store.model import JOURNAL_ITEMS, JournalEntry
 
 if TYPE_CHECKING:
-    from outbox_core.events.store.log import MongoDrainProgress
     from outbox_core.events.store.model import Cursor
     from tests.harness.base import Harness
 
@@ -37,9 +37,9 @@ def _move(
 
 def test_a_cursor_starts_at_zero_and_is_then_stored(harness: Harness) -> None:
     before = harness.now()
-    assert harness.acme.progress.look() is None
+    assert harness.acme.part(MongoDrainProgress).look() is None
     assert harness.raw("trigger_cursors") == []
-    first, second = harness.acme.progress.load(), harness.acme.progress.load()
+    first, second = harness.acme.part(MongoDrainProgress).load(), harness.acme.part(MongoDrainProgress).load()
     assert (first.seq, first.marks, first.poison, first.entry_id) == (0, (), Poison(), "")
     assert (first.seq, first.rev) == (second.seq, second.rev)
     assert before <= first.now <= second.now <= harness.now()
@@ -47,11 +47,11 @@ def test_a_cursor_starts_at_zero_and_is_then_stored(harness: Harness) -> None:
 
 @pytest.mark.promise("E03", "E15")
 def test_a_drains_state_is_stored_for_the_next_drain(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     read = progress.load()
     marks = (Mark(4, read.now - timedelta(seconds=7)), Mark(9, read.now))
     assert progress.commit(read, seq=3, marks=marks, poison=Poison({4: 2, 7: 1}, read.now), entry=_entry(1))
-    loaded = harness.other_process().tenant("acme").progress.load()
+    loaded = harness.other_process().tenant("acme").part(MongoDrainProgress).load()
     assert (loaded.seq, loaded.marks, loaded.entry_id) == (3, marks, "entry1")
     assert loaded.poison == Poison({4: 2, 7: 1}, read.now)
     assert loaded.rev > read.rev
@@ -61,7 +61,7 @@ def test_a_drains_state_is_stored_for_the_next_drain(harness: Harness) -> None:
 @pytest.mark.scenario(60)
 def test_a_stale_drain_cannot_write_the_gap_state_of_a_cursor_that_has_not_moved(harness: Harness) -> None:
     """Scenario 60: refused by rev."""
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     mine, theirs = progress.load(), progress.load()
     assert progress.commit(mine, seq=0, marks=(Mark(5, mine.now),), poison=Poison({1: 1}, mine.now), entry=None)
     assert progress.commit(theirs, seq=0, marks=(), poison=Poison(), entry=None) is False
@@ -71,7 +71,7 @@ def test_a_stale_drain_cannot_write_the_gap_state_of_a_cursor_that_has_not_moved
 
 @pytest.mark.promise("E13")
 def test_of_racing_drains_one_moves_the_cursor(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     read = progress.load()
     with ThreadPoolExecutor(8) as pool:
         moved = list(pool.map(lambda number: _move(progress, read, 3, _entry(number)), range(8)))
@@ -80,7 +80,7 @@ def test_of_racing_drains_one_moves_the_cursor(harness: Harness) -> None:
 
 
 def test_a_repeat_after_a_lost_response_moves_nothing(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     read = progress.load()
     assert [_move(progress, read, 3, _entry(1)), _move(progress, read, 3, _entry(1))] == [True, False]
     after = progress.load()
@@ -89,7 +89,7 @@ def test_a_repeat_after_a_lost_response_moves_nothing(harness: Harness) -> None:
 
 
 def test_the_journal_holds_each_committed_batch_and_each_entry_names_the_one_before(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     first = progress.load()
     assert _move(progress, first, 3, _entry(1))
     assert not _move(progress, first, 3, _entry(2))
@@ -104,7 +104,7 @@ def test_the_journal_holds_each_committed_batch_and_each_entry_names_the_one_bef
 
 
 def test_entries_stay_in_the_cursor_until_they_are_many_and_none_is_ever_missing(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     for number in range(1, JOURNAL_ITEMS):
         assert _move(progress, progress.load(), number, _entry(number))
         assert len(harness.journal()) == number
@@ -115,7 +115,7 @@ def test_entries_stay_in_the_cursor_until_they_are_many_and_none_is_ever_missing
 
 
 def test_a_losing_drain_takes_no_entry_off_the_cursor(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     full = replace(_entry(1), skips=tuple((seq, "void") for seq in range(JOURNAL_ITEMS)))
     assert _move(progress, progress.load(), 1, full)
     stale = progress.load()
@@ -127,7 +127,7 @@ def test_a_losing_drain_takes_no_entry_off_the_cursor(harness: Harness) -> None:
 
 
 def test_a_commit_without_an_entry_keeps_the_last_one(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     assert _move(progress, progress.load(), 3, _entry(1))
     assert _move(progress, progress.load(), 3, None, Poison({4: 1}, harness.now()))
     assert progress.load().entry_id == "entry1"
@@ -135,7 +135,7 @@ def test_a_commit_without_an_entry_keeps_the_last_one(harness: Harness) -> None:
 
 @pytest.mark.promise("O08")
 def test_a_field_of_a_later_version_survives_a_commit(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     progress.load()
     harness.change("trigger_cursors", "acme", of_a_later_version=[1])
     assert _move(progress, progress.load(), 2)
@@ -145,7 +145,7 @@ def test_a_field_of_a_later_version_survives_a_commit(harness: Harness) -> None:
 
 @pytest.mark.promise("O02")
 def test_the_journal_is_read_as_one_wherever_its_entries_are_stored(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     for number in range(1, JOURNAL_ITEMS + 1):
         assert _move(progress, progress.load(), number, _spanning(number))
     assert harness.raw("drain_journal")
@@ -162,7 +162,7 @@ def test_the_journal_is_read_as_one_wherever_its_entries_are_stored(harness: Har
 @pytest.mark.promise("O02")
 @pytest.mark.parametrize("moved", [True, False])
 def test_a_journal_entry_is_found_by_any_number_of_the_largest_batch(harness: Harness, *, moved: bool) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     longest = replace(_entry(1), first_seq=1, last_seq=MAX_EVENT_BATCH, skips=())
     assert _move(progress, progress.load(), MAX_EVENT_BATCH, longest)
     if moved:
@@ -176,7 +176,7 @@ def test_a_journal_entry_is_found_by_any_number_of_the_largest_batch(harness: Ha
 
 @pytest.mark.promise("O02")
 def test_an_entry_of_an_older_version_says_that_its_subscriptions_are_not_known(harness: Harness) -> None:
-    progress = harness.acme.progress
+    progress = harness.acme.part(MongoDrainProgress)
     assert _move(progress, progress.load(), 1, _spanning(1))
     (cursor,) = harness.raw("trigger_cursors")
     (old,) = cursor["journal"]

@@ -22,15 +22,18 @@ from outbox_core.engine.model.dead_letters import (
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.outcomes import Settlement
 from outbox_core.engine.store import dead_pages
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import ContentionError
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import claim, dead_event, materialize, settle_claim
 from tests.harness.lifecycle import LETTERS, parked, register
+from tests.harness.surroundings import as_observed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Tenant
     from tests.harness.base import Harness
 
 LEASE = timedelta(seconds=60)
@@ -40,7 +43,7 @@ ALL = DeadFilter()
 EFFECT, EVENT, DELIVERY = LetterKind
 
 
-def fail(store: TenantStore, count: int, *, error_class: str = "KeyError") -> list[str]:
+def fail(store: Tenant, count: int, *, error_class: str = "KeyError") -> list[str]:
     """Claim and park rows that are due; return their ids."""
     claimed = claim(store, count, LEASE)
     failed = Settlement(edge=lifecycle.FAIL, error="because", error_class=error_class)
@@ -61,23 +64,23 @@ def failed(harness: Harness, count: int, **more: Any) -> list[str]:
 MS = timedelta(milliseconds=1)
 
 
-def replay(store: TenantStore, keys: Iterable[Any], said: OperatorRequest = SAID) -> frozenset[str]:
+def replay(store: Tenant, keys: Iterable[Any], said: OperatorRequest = SAID) -> frozenset[str]:
     with store.transactions.begin() as transaction:
-        done = store.effects.replay(transaction, keys, said)
+        done = store.part(MongoAdministeredEffects).replay(transaction, keys, said)
         transaction.commit()
     return done
 
 
-def discard(store: TenantStore, keys: Iterable[Any], said: OperatorRequest = SAID) -> frozenset[str]:
+def discard(store: Tenant, keys: Iterable[Any], said: OperatorRequest = SAID) -> frozenset[str]:
     with store.transactions.begin() as transaction:
-        done = store.effects.discard(transaction, keys, said)
+        done = store.part(MongoAdministeredEffects).discard(transaction, keys, said)
         transaction.commit()
     return done
 
 
-def rematched(store: TenantStore, effect_id: str, said: OperatorRequest = SAID, rows: int = 2) -> bool:
+def rematched(store: Tenant, effect_id: str, said: OperatorRequest = SAID, rows: int = 2) -> bool:
     with store.transactions.begin() as transaction:
-        done = store.effects.rematched(transaction, effect_id, said, rows)
+        done = store.part(MongoAdministeredEffects).rematched(transaction, effect_id, said, rows)
         transaction.commit()
     return done
 
@@ -86,11 +89,11 @@ def keys(found: Sequence[Any]) -> list[Any]:
     return [row["_id"] for row in found]
 
 
-def pages(store: TenantStore, asked: DeadFilter, limit: int) -> list[Any]:
+def pages(store: Tenant, asked: DeadFilter, limit: int) -> list[Any]:
     """Walk over pages of rows; return their keys."""
     walked: list[Any] = []
     after = None
-    while page := store.effects.dead(asked, after=after, limit=limit):
+    while page := store.part(MongoAdministeredEffects).dead(asked, after=after, limit=limit):
         assert len(page) <= limit
         walked += keys(page)
         after = LetterPosition(parked_at=page[-1]["updated_at"], key=page[-1]["_id"])
@@ -113,11 +116,14 @@ def test_failed_effects_come_in_pages_by_when_they_were_dead_lettered_and_by_key
     assert [pages(harness.acme, ALL, limit) for limit in (1, 2, 3, 100)] == [ids] * 4
     asked = DeadFilter(since=same, until=harness.row(ids[6])["updated_at"])
     assert pages(harness.acme, asked, 2) == ids[2:6]
-    assert keys(harness.acme.effects.dead(asked, after=LetterPosition(parked_at=same, key=ids[3]))) == ids[4:6]
+    assert (
+        keys(harness.acme.part(MongoAdministeredEffects).dead(asked, after=LetterPosition(parked_at=same, key=ids[3])))
+        == ids[4:6]
+    )
     late = LetterPosition(parked_at=harness.row(ids[6])["updated_at"], key="")
-    assert list(harness.acme.effects.dead(asked, after=late)) == []
+    assert list(harness.acme.part(MongoAdministeredEffects).dead(asked, after=late)) == []
     early = LetterPosition(parked_at=same - timedelta(days=1), key="z")
-    assert pages(harness.acme, asked, 9) == keys(harness.acme.effects.dead(asked, after=early))
+    assert pages(harness.acme, asked, 9) == keys(harness.acme.part(MongoAdministeredEffects).dead(asked, after=early))
 
 
 @pytest.mark.promise("O01")
@@ -150,7 +156,7 @@ def test_dead_letters_are_filtered_and_counted(harness: Harness, asked: DeadFilt
     named = dict(
         zip("abcdx", ["acme|e1|sub", "acme|e2|sub", "acme|e3|mails", "acme|e4|more", letter.effect_id], strict=True)
     )
-    assert {row["_id"] for row in store.effects.dead(asked)} == {named[one] for one in matched}
+    assert {row["_id"] for row in store.part(MongoAdministeredEffects).dead(asked)} == {named[one] for one in matched}
     groups = {
         "a": LetterGroup(kind=EFFECT, name="bot", error_class="KeyError"),
         "b": LetterGroup(kind=EFFECT, name="bot", error_class="KeyError"),
@@ -161,9 +167,9 @@ def test_dead_letters_are_filtered_and_counted(harness: Harness, asked: DeadFilt
     expected: dict[LetterGroup, int] = {}
     for one in matched:
         expected[groups[one]] = expected.get(groups[one], 0) + 1
-    assert store.effects.dead_counts(asked) == expected
+    assert store.part(MongoAdministeredEffects).dead_counts(asked) == expected
     past = replace(asked, until=harness.now() - timedelta(days=1))
-    assert store.effects.dead_counts(past) == {}
+    assert store.part(MongoAdministeredEffects).dead_counts(past) == {}
 
 
 @pytest.mark.promise("O01")
@@ -199,7 +205,7 @@ def test_a_replay_gives_a_fresh_attempt_budget_keeps_the_lineage_and_is_audited(
     *earlier, last = row["history"]
     assert earlier == before["history"]
     assert (last["edge"], last["by"], last["why"], last["operation"]) == ("replay", "ann", "mended", "op-1")
-    (told,) = harness.acme.audit.rows()
+    (told,) = harness.acme.part(MongoAuditLog).rows()
     assert (told.code, told.subject, told.by, told.why) == (AUDIT_REPLAYED, effect_id, "ann", "mended")
     assert dict(told.detail) == {
         "seq": 1,
@@ -221,9 +227,9 @@ def test_one_operation_replays_an_effect_at_most_once_and_another_may_replay_it_
     fail(harness.acme, 1)
     assert replay(harness.acme, [effect_id]) == {effect_id}
     assert harness.row(effect_id)["state"] == "failed"
-    assert len(harness.acme.audit.rows()) == 1
+    assert len(harness.acme.part(MongoAuditLog).rows()) == 1
     assert replay(harness.acme, [effect_id], OTHER) == {effect_id}
-    assert (harness.row(effect_id)["state"], len(harness.acme.audit.rows())) == ("pending", 2)
+    assert (harness.row(effect_id)["state"], len(harness.acme.part(MongoAuditLog).rows())) == ("pending", 2)
 
 
 @pytest.mark.promise("O01")
@@ -239,7 +245,10 @@ def test_a_discard_settles_only_dead_effects_and_dead_events(harness: Harness) -
         assert (row["state"], row["outcome"], row["done_at"]) == ("done", "discarded", row["updated_at"])
         assert row["history"][-1]["edge"] == "discard"
     assert harness.row(live)["state"] == "pending"
-    assert {row.subject for row in store.audit.rows(code=AUDIT_DISCARDED)} == {effect_id, letter.effect_id}
+    assert {row.subject for row in store.part(MongoAuditLog).rows(code=AUDIT_DISCARDED)} == {
+        effect_id,
+        letter.effect_id,
+    }
     assert discard(store, [effect_id], OTHER) == frozenset()
     assert replay(store, [effect_id], OTHER) == frozenset()
 
@@ -258,7 +267,7 @@ def test_a_dead_event_is_never_made_pending_and_is_settled_when_it_was_matched_a
     assert rematched(store, letter.effect_id, OTHER) is False
     row = harness.row(letter.effect_id)
     assert (row["state"], row["outcome"]) == ("done", "rematched")
-    (told,) = store.audit.rows(code=AUDIT_REMATCHED)
+    (told,) = store.part(MongoAuditLog).rows(code=AUDIT_REMATCHED)
     assert (told.subject, told.detail["rows"], told.by) == (letter.effect_id, 2, "ann")
 
 
@@ -267,12 +276,12 @@ def test_only_one_of_two_concurrent_operations_settles_a_dead_letter(harness: Ha
     ids = failed(harness, 3)
     store = harness.acme
     with store.transactions.begin() as first:
-        assert store.effects.replay(first, ids[:2], SAID) == set(ids[:2])
+        assert store.part(MongoAdministeredEffects).replay(first, ids[:2], SAID) == set(ids[:2])
         with pytest.raises(ContentionError), store.transactions.begin() as second:
-            store.effects.replay(second, ids, OTHER)
+            store.part(MongoAdministeredEffects).replay(second, ids, OTHER)
         first.commit()
     assert replay(store, ids, OTHER) == {ids[2]}
-    audited = {row.subject: row.by for row in store.audit.rows()}
+    audited = {row.subject: row.by for row in store.part(MongoAuditLog).rows()}
     assert audited == {ids[0]: "ann", ids[1]: "ann", ids[2]: "bob"}
 
 
@@ -280,8 +289,8 @@ def test_only_one_of_two_concurrent_operations_settles_a_dead_letter(harness: Ha
 def test_an_uncommitted_operation_changes_nothing(harness: Harness) -> None:
     (effect_id,) = failed(harness, 1)
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.effects.discard(transaction, [effect_id], SAID)
-    assert (harness.row(effect_id)["state"], list(harness.acme.audit.rows())) == ("failed", [])
+        harness.acme.part(MongoAdministeredEffects).discard(transaction, [effect_id], SAID)
+    assert (harness.row(effect_id)["state"], list(harness.acme.part(MongoAuditLog).rows())) == ("failed", [])
     assert replay(harness.acme, []) == frozenset()
 
 
@@ -295,34 +304,34 @@ def test_unresolved_deliveries_come_in_pages_by_when_they_were_dead_lettered(har
     for number, event_id in enumerate(events):
         at = last - timedelta(minutes=5 - number // 2)
         harness.change(LETTERS, letters[event_id]["_id"], parked_at=at)
-    assert store.consumers.resolve("cache", events[4], "ann", "")
+    assert as_observed(store).consumers.resolve("cache", events[4], "ann", "")
     asked = DeadFilter(consumer_id="cache")
     walked: list[Any] = []
     after = None
-    while page := store.consumers.dead(asked, after=after, limit=1):
+    while page := as_observed(store).consumers.dead(asked, after=after, limit=1):
         walked += [row["event_id"] for row in page]
         after = LetterPosition(parked_at=page[-1]["parked_at"], key=page[-1]["_id"])
     assert walked == events[:4]
-    assert [row["consumer_id"] for row in store.consumers.dead(ALL)] == ["cache"] * 4 + ["other"]
+    assert [row["consumer_id"] for row in as_observed(store).consumers.dead(ALL)] == ["cache"] * 4 + ["other"]
     first = harness.raw(LETTERS, event_id=events[0], consumer_id="cache")[0]["parked_at"]
-    assert len(store.consumers.dead(DeadFilter(since=first, until=first + MS))) == 2
+    assert len(as_observed(store).consumers.dead(DeadFilter(since=first, until=first + MS))) == 2
     cache = LetterGroup(kind=DELIVERY, name="cache", error_class="ConnectionRefusedError")
-    assert store.consumers.dead_counts(ALL) == {cache: 4, replace(cache, name="other"): 1}
+    assert as_observed(store).consumers.dead_counts(ALL) == {cache: 4, replace(cache, name="other"): 1}
     for none in (DeadFilter(bot_id="b"), DeadFilter(error_class="KeyError"), DeadFilter(kinds=frozenset({EVENT}))):
-        assert list(store.consumers.dead(none)) == []
-        assert store.consumers.dead_counts(none) == {}
+        assert list(as_observed(store).consumers.dead(none)) == []
+        assert as_observed(store).consumers.dead_counts(none) == {}
 
 
 @pytest.mark.promise("O01")
 def test_a_damaged_dead_letter_stops_no_page(harness: Harness) -> None:
     _, events = parked(harness.acme, 3)
     harness.change(LETTERS, f"acme|cache|{events[0]}", attempts="ten", sequence="one", event={"task_id": 7})
-    assert [row["event_id"] for row in harness.acme.consumers.dead(ALL)] == events
+    assert [row["event_id"] for row in as_observed(harness.acme).consumers.dead(ALL)] == events
 
 
 @pytest.mark.promise("O01", "L11")
 def test_an_operation_asks_for_a_delivery_once_and_a_repeat_finds_its_own_work(harness: Harness) -> None:
-    consumers = harness.acme.consumers
+    consumers = as_observed(harness.acme).consumers
     taken, (first, second) = parked(harness.acme, 2)
     assert [consumers.ask_replay("cache", first, "ann", "mended", "op-1") for _ in range(2)] == [True, True]
     assert consumers.ask_replay("cache", first, "bob", "as well", "op-2") is False
@@ -334,7 +343,7 @@ def test_an_operation_asks_for_a_delivery_once_and_a_repeat_finds_its_own_work(h
     assert (consumers.letter("cache", first).state, consumers.letter("cache", first).replays) == ("unresolved", 1)
     assert [consumers.resolve("cache", second, "ann", "", "op-3") for _ in range(2)] == [True, True]
     assert consumers.resolve("cache", second, "ann", "", "op-4") is False
-    audited = [row for row in harness.acme.audit.rows() if row.detail.get("operation")]
+    audited = [row for row in harness.acme.part(MongoAuditLog).rows() if row.detail.get("operation")]
     assert sorted(row.detail["operation"] for row in audited) == ["op-1", "op-3"]
 
 
@@ -358,7 +367,10 @@ def test_tenants_with_dead_letters_are_found_by_name(harness: Harness) -> None:
 def test_effects_dead_lettered_after_they_were_listed_are_left_alone(harness: Harness) -> None:
     ids = failed(harness, 3)
     listed = harness.row(ids[1])["updated_at"]
-    for settle in (harness.acme.effects.replay, harness.acme.effects.discard):
+    for settle in (
+        harness.acme.part(MongoAdministeredEffects).replay,
+        harness.acme.part(MongoAdministeredEffects).discard,
+    ):
         with harness.acme.transactions.begin() as transaction:
             assert settle(transaction, ids, SAID, upto=listed) == set(ids[:2])
 
@@ -372,4 +384,4 @@ def test_few_dead_letters_are_found_among_many_of_one_moment(harness: Harness) -
         harness.change("trigger_effects", effect_id, error_class="Rare")
     asked = DeadFilter(error_class="Rare")
     assert [pages(harness.acme, asked, limit) for limit in (1, 2, 5)] == [[ids[4], ids[8]]] * 3
-    assert sum(harness.acme.effects.dead_counts(asked).values()) == 2
+    assert sum(harness.acme.part(MongoAdministeredEffects).dead_counts(asked).values()) == 2

@@ -10,9 +10,13 @@ import pytest
 from outbox_core.common.ids import join_key
 from outbox_core.engine.model.dead_letters import REPAIRED
 from outbox_core.engine.model.operator_request import OperatorRequest
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import ContentionError
 from outbox_core.events.model import Event, Horizon, Tombstone, Undecodable
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import JOURNAL_ITEMS, JournalEntry
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.tasks.store.effects.model import CreatedEffect
 from tests.harness.base import ACME
 from tests.harness.examples import append, attributes, dead_event, event, materialize, new_effect, subscription
@@ -21,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.effect import NewEffect
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Tenant
     from tests.harness.base import Harness
 
 SAID = OperatorRequest(by="ann", why="rows are gone", operation="op-1")
@@ -29,10 +33,10 @@ E1, E2 = "acme|e1|sub", "acme|e2|sub"
 
 
 def restore(
-    store: TenantStore, effects: Sequence[NewEffect], harness: Harness, said: OperatorRequest = SAID
+    store: Tenant, effects: Sequence[NewEffect], harness: Harness, said: OperatorRequest = SAID
 ) -> frozenset[str]:
     with store.transactions.begin() as transaction:
-        made = store.effects.restore(transaction, effects, harness.now(), said)
+        made = store.part(MongoAdministeredEffects).restore(transaction, effects, harness.now(), said)
         transaction.commit()
     return made
 
@@ -54,13 +58,18 @@ def test_effects_are_read_by_their_events_with_the_values_from_their_creation(ha
     materialize(store, 12, now=harness.now())
     materialize(store, 1, now=harness.now(), sub_id="more")
     store.effects.materialize([dead_event("acme|e1"), dead_event("acme|e2")], harness.now())
-    found = {row.effect_id: row for row in store.effects.made(["e1", "e9", "none"], ["acme|e2", "none"])}
+    found = {
+        row.effect_id: row
+        for row in store.part(MongoAdministeredEffects).made(["e1", "e9", "none"], ["acme|e2", "none"])
+    }
     dead = CreatedEffect(
         effect_id="acme|#event|acme|e2", seq=1, event_id="", kind="dead_event", sub_id="", attributes=None
     )
     assert found == {row.effect_id: row for row in (made_of(1), made_of(1, "more"), made_of(9), dead)}
-    assert [row.effect_id for row in store.effects.made([], ["acme|e1"])] == ["acme|#event|acme|e1"]
-    assert list(store.effects.made([], [])) == []
+    assert [row.effect_id for row in store.part(MongoAdministeredEffects).made([], ["acme|e1"])] == [
+        "acme|#event|acme|e1"
+    ]
+    assert list(store.part(MongoAdministeredEffects).made([], [])) == []
 
 
 @pytest.mark.promise("O03")
@@ -81,7 +90,7 @@ def test_unreadable_fields_of_an_effect_are_empty(
 ) -> None:
     materialize(harness.acme, 1, now=harness.now())
     harness.change("trigger_effects", E1, **damage)
-    (row,) = harness.acme.effects.made(["e1"])
+    (row,) = harness.acme.part(MongoAdministeredEffects).made(["e1"])
     assert {name: getattr(row, name) for name in read} == read
     assert row.effect_id == E1
 
@@ -93,7 +102,7 @@ def test_a_walk_goes_over_every_effect_in_the_order_of_keys(harness: Harness) ->
     store.effects.materialize([dead_event("acme|e1")], harness.now())
     materialize(harness.other, 2, now=harness.now())
     walked: list[CreatedEffect] = []
-    while page := store.effects.walk(walked[-1].effect_id if walked else "", 2):
+    while page := store.part(MongoAdministeredEffects).walk(walked[-1].effect_id if walked else "", 2):
         assert len(page) <= 2
         walked += page
     keys = ["acme|#event|acme|e1", *(join_key(ACME, f"e{number}", "sub") for number in range(1, 6))]
@@ -112,7 +121,7 @@ def test_restored_effects_are_as_new_ones_and_say_who_made_them_again(harness: H
     assert (second["state"], letter["state"], letter["last_error"]) == ("paused", "failed", "does not decode")
     edges = [row["history"][0]["edge"] for row in (first, second, letter)]
     assert edges == ["materialize", "born_paused", "born_dead"]
-    told = {row.subject: row for row in store.audit.rows(code=REPAIRED)}
+    told = {row.subject: row for row in store.part(MongoAuditLog).rows(code=REPAIRED)}
     assert set(told) == {effect.effect_id for effect in effects}
     assert (told[E1].by, told[E1].why, dict(told[E1].detail)) == (
         *("ann", "rows are gone"),
@@ -127,7 +136,7 @@ def test_an_existing_effect_is_left_unchanged_and_not_reported_as_restored(harne
     before = harness.row(E1)
     assert restore(store, [new_effect(1, again=True), new_effect(2, again=True)], harness) == {E2}
     assert harness.row(E1) == before
-    assert [row.subject for row in store.audit.rows()] == [E2]
+    assert [row.subject for row in store.part(MongoAuditLog).rows()] == [E2]
 
 
 @pytest.mark.promise("O03")
@@ -144,7 +153,9 @@ def test_a_repeat_of_an_operation_returns_what_it_made_and_writes_nothing(harnes
 @pytest.mark.promise("O03")
 def test_a_restored_effect_is_rolled_back_with_its_transaction(harness: Harness) -> None:
     with harness.acme.transactions.begin() as transaction:
-        assert harness.acme.effects.restore(transaction, [new_effect(1)], harness.now(), SAID) == {E1}
+        assert harness.acme.part(MongoAdministeredEffects).restore(
+            transaction, [new_effect(1)], harness.now(), SAID
+        ) == {E1}
     assert harness.raw("trigger_effects") == harness.raw("run_audit") == []
 
 
@@ -152,28 +163,28 @@ def test_a_restored_effect_is_rolled_back_with_its_transaction(harness: Harness)
 def test_of_two_transactions_one_makes_an_effect_and_the_other_is_rolled_back(harness: Harness) -> None:
     store = harness.acme
     with store.transactions.begin() as slow:
-        store.effects.restore(slow, [new_effect(2)], harness.now(), SAID)
+        store.part(MongoAdministeredEffects).restore(slow, [new_effect(2)], harness.now(), SAID)
         restore(store, [new_effect(1)], harness, OperatorRequest(by="bob", why="as well", operation="op-2"))
         with pytest.raises(ContentionError):
-            store.effects.restore(slow, [new_effect(1)], harness.now(), SAID)
+            store.part(MongoAdministeredEffects).restore(slow, [new_effect(1)], harness.now(), SAID)
     assert [row["_id"] for row in harness.raw("trigger_effects")] == [E1]
-    assert [row.by for row in store.audit.rows()] == ["bob"]
+    assert [row.by for row in store.part(MongoAuditLog).rows()] == ["bob"]
 
 
 @pytest.mark.promise("O03")
 def test_bare_log_entries_omit_the_data_that_matching_does_not_need(harness: Harness) -> None:
     store = harness.acme
-    allocation = store.log.allocate(3)
-    store.log.insert([event(1, "e1", now=allocation.now, data={"large": "x"}, labels=("a",))])
-    store.log.fill([2])
-    store.log.insert([event(3, "e3", now=allocation.now)])
+    allocation = store.part(MongoEventLog).allocate(3)
+    store.part(MongoEventLog).insert([event(1, "e1", now=allocation.now, data={"large": "x"}, labels=("a",))])
+    store.part(MongoEventLog).fill([2])
+    store.part(MongoEventLog).insert([event(3, "e3", now=allocation.now)])
     harness.change("board_events", "acme|e3", type=7)
-    first, second, third = store.log.read_after(0, 10, bare=True)
+    first, second, third = store.part(MongoEventLog).read_after(0, 10, bare=True)
     assert isinstance(first, Event)
     assert (first.seq, first.attributes.snapshot.labels, first.data, first.trace) == (1, ("a",), {}, {})
     assert second == Tombstone(2)
     assert isinstance(third, Undecodable)
-    whole = store.log.read_after(0, 1)[0]
+    whole = store.part(MongoEventLog).read_after(0, 1)[0]
     assert isinstance(whole, Event)
     assert whole.data == {"large": "x"}
 
@@ -184,21 +195,21 @@ def test_entries_are_found_by_their_ids_wherever_they_are_stored(harness: Harnes
     count = JOURNAL_ITEMS + 2
     append(store, *(f"e{number}" for number in range(1, count + 1)))
     for number in range(1, count + 1):
-        read = store.progress.load()
+        read = store.part(MongoDrainProgress).load()
         entry = JournalEntry(
             entry_id=f"j{number}", follows=read.entry_id, first_seq=number, last_seq=number, rows=0, skips=()
         )
-        assert store.progress.commit(read, seq=number, marks=(), poison=read.poison, entry=entry)
+        assert store.part(MongoDrainProgress).commit(read, seq=number, marks=(), poison=read.poison, entry=entry)
     assert harness.raw("drain_journal")
-    found = store.progress.entries(["j1", f"j{count}", "none"])
+    found = store.part(MongoDrainProgress).entries(["j1", f"j{count}", "none"])
     assert {name: entry.first_seq for name, entry in found.items()} == {"j1": 1, f"j{count}": count}
     harness.change("drain_journal", "acme|j1", first_seq="one")
-    assert dict(store.progress.entries(["j1"])) == {}
+    assert dict(store.part(MongoDrainProgress).entries(["j1"])) == {}
 
 
 @pytest.mark.promise("O03")
 def test_every_version_of_a_subscription_that_was_kept_can_be_read(harness: Harness) -> None:
-    rules = harness.acme.subscriptions
+    rules = harness.acme.part(MongoSubscriptions)
     versions = [subscription("s", types=("a",)), subscription("s", types=("b",), horizon=Horizon(3, ((1, 2),)))]
     for rule in versions:
         rules.remember([rule, subscription("other")])
@@ -212,8 +223,8 @@ def test_every_version_of_a_subscription_that_was_kept_can_be_read(harness: Harn
 @pytest.mark.promise("O03")
 def test_tenants_are_those_with_a_log_or_a_cursor_page_by_page(harness: Harness) -> None:
     for tenant in ("b", "a", "d"):
-        harness.store.tenant(tenant).log.allocate(1)
-    harness.store.tenant("c").progress.load()
+        harness.store.tenant(tenant).part(MongoEventLog).allocate(1)
+    harness.store.tenant("c").part(MongoDrainProgress).load()
     harness.advance(timedelta(seconds=1))
     maintenance = harness.store.maintenance
     assert list(maintenance.tenants("", 10)) == ["a", "b", "c", "d"]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.checks import Checks
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.keys.staged import EVENTS_KEY, StagedKey
@@ -24,6 +25,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.store.protocols import CallKeys, Settled
 from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordStarted
 from outbox_core.engine.workflows.chords import CHECK, check_call
@@ -44,11 +46,22 @@ from outbox_core.errors import (
     SubscriptionNotFoundError,
 )
 from outbox_core.events.model import Horizon
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import Backlog, EventRange, JournalEntry
+from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.observers.consumers import ConsumerSnapshot
 from outbox_core.observers.store.protocols import StreamPage
+from outbox_core.operations.erasing.store.mongo import MongoTenantData
+from outbox_core.operations.events.store.erasing import MongoEventData
+from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.subscriptions.endpoints import endpoint_key
+from outbox_core.subscriptions.store.group import MongoGroup
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.results import MongoResults
 from tests.engine.world import use_limiter
 from tests.harness.examples import (
     append,
@@ -66,12 +79,13 @@ from tests.harness.examples import (
 )
 from tests.harness.faults import PORTS, port_methods
 from tests.harness.lifecycle import begun, deletion, register, tell, tell_many
+from tests.harness.surroundings import as_observed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.engine.model.effect import Claim
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Tenant
     from tests.harness.base import Harness
 
 HOLD = timedelta(seconds=30)
@@ -117,19 +131,19 @@ class Victim:
         )
         use_limiter(harness.store, "other|bot")
         append(store, "e1", "e2", source="board", subject="c1")
-        read = store.progress.load()
+        read = store.part(MongoDrainProgress).load()
         entry = JournalEntry(entry_id="j", follows="", first_seq=1, last_seq=2, rows=1, skips=())
-        assert store.progress.commit(read, seq=2, marks=(), poison=read.poison, entry=entry)
-        store.subscriptions.add(subscription(tenant="other"))
-        self.rules = store.subscriptions.remember(store.subscriptions.enabled())
+        assert store.part(MongoDrainProgress).commit(read, seq=2, marks=(), poison=read.poison, entry=entry)
+        store.part(MongoSubscriptions).add(subscription(tenant="other"))
+        self.rules = store.part(MongoSubscriptions).remember(store.part(MongoSubscriptions).enabled())
         with store.transactions.begin() as transaction:
-            self.card = store.cards.put(
+            self.card = store.part(MongoCards).put(
                 Card(tenant_id="other", card_id="c1", link="l", board="b", state="todo"), transaction
             )
             gone = Card(tenant_id="other", card_id="gone", deleted_at=harness.now())
-            store.cards.put(gone, transaction)
+            store.part(MongoCards).put(gone, transaction)
             board = Board(tenant_id="other", board_id="b", columns=("todo",), binding=Binding(kind="k", target="t"))
-            self.board = store.boards.put(board, transaction)
+            self.board = store.part(MongoBoards).put(board, transaction)
             transaction.commit()
         materialize(store, 3, now=harness.now())
         finished = claim(store, 1, LEASE)
@@ -140,17 +154,19 @@ class Victim:
         settle_claim(store.effects, failed, {_FAILED: by_edge(lifecycle.FAIL)})
         store.effects.materialize([dead_event("other|e9", tenant="other")], harness.now())
         store.effects.materialize([new_effect(8, tenant="other", paused=True)], harness.now())
-        assert harness.store.pauses.pause(Scope(PauseKind.BOT, "other", "resting"), SAID)
+        assert harness.store.part(MongoPauses).pause(Scope(PauseKind.BOT, "other", "resting"), SAID)
         store.effects.mark_shutdown("stopped")
         self.event, self.parked = tell_many(store, 2)
         with store.transactions.begin() as transaction:
-            store.audit.record(self.event, "ann", "why", transaction)
+            store.part(MongoAuditLog).record(self.event, "ann", "why", transaction)
             transaction.commit()
         self.lease = begun(store, "theirs")
-        assert store.consumers.acknowledge(self.lease, read=0, sequence=1)
-        assert store.consumers.dead_letter(self.lease, self.parked, read=1, attempts=10, failure_class="KeyError")
-        assert store.consumers.ask_replay("theirs", self.parked.event_id, "ann", "")
-        assert store.consumers.dead_letter(
+        assert as_observed(store).consumers.acknowledge(self.lease, read=0, sequence=1)
+        assert as_observed(store).consumers.dead_letter(
+            self.lease, self.parked, read=1, attempts=10, failure_class="KeyError"
+        )
+        assert as_observed(store).consumers.ask_replay("theirs", self.parked.event_id, "ann", "")
+        assert as_observed(store).consumers.dead_letter(
             begun(store, "unresolved"), self.event, read=0, attempts=10, failure_class="KeyError"
         )
 
@@ -170,18 +186,18 @@ class Victim:
         for name in ("task", "outbox.signal", "outbox.accumulate"):
             harness.other.effects.enqueue([replace(_TASK, task_id=name, bot_id=name)])
             harness.change("trigger_effects", f"other|#task|{name}", **ended)
-        harness.store.results.put("celery-task-meta-task", "progress", None, "other|claim")
+        harness.store.part(MongoResults).put("celery-task-meta-task", "progress", None, "other|claim")
         harness.put_raw("activity", {"_id": "minute", "minute": now, "failures": [[now, _FAILED]]})
 
 
-def _in_transaction(store: TenantStore, call: Callable[[Any], object]) -> object:
+def _in_transaction(store: Tenant, call: Callable[[Any], object]) -> object:
     with store.transactions.begin() as transaction:
         answer = call(transaction)
         transaction.commit()
     return answer
 
 
-def _begin_async(store: TenantStore, client: object) -> None:
+def _begin_async(store: Tenant, client: object) -> None:
     async def begin() -> None:
         async with store.transactions.begin_async(client, Checks()):
             pass
@@ -189,7 +205,7 @@ def _begin_async(store: TenantStore, client: object) -> None:
     asyncio.run(begin())
 
 
-def _adopt(store: TenantStore, session: object) -> None:
+def _adopt(store: Tenant, session: object) -> None:
     with store.transactions.adopt(session):
         pass
 
@@ -204,13 +220,13 @@ def _others_event(victim: Victim) -> Any:
     return event(3, "new", tenant="other", now=victim.harness.now())
 
 
-def _commit_others(acme: TenantStore, victim: Victim) -> bool:
-    acme.progress.load()
-    theirs = victim.harness.other.progress.load()
-    return acme.progress.commit(theirs, seq=9, marks=(), poison=theirs.poison, entry=None)
+def _commit_others(acme: Tenant, victim: Victim) -> bool:
+    acme.part(MongoDrainProgress).load()
+    theirs = victim.harness.other.part(MongoDrainProgress).load()
+    return acme.part(MongoDrainProgress).commit(theirs, seq=9, marks=(), poison=theirs.poison, entry=None)
 
 
-Attack = tuple["Callable[[TenantStore, Victim], object]", object]
+Attack = tuple["Callable[[Tenant, Victim], object]", object]
 
 _TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1), named=Named())
 _OTHERS_CALL = [(StoredEffect({"_id": "other|#task|t", "named_position": 1}), CallKeys(OrderingKey("held")))]
@@ -224,7 +240,7 @@ _FAILED = "other|e3|sub"
 _DEAD = "other|#event|other|e9"
 
 
-def _take_others_key(acme: TenantStore, victim: Victim) -> object:
+def _take_others_key(acme: Tenant, victim: Victim) -> object:
     (effect, *_) = victim.claim.effects
     return _in_transaction(acme, lambda opened: acme.effects.take_key(opened, effect, victim.claim.claim_id, "k"))
 
@@ -235,40 +251,54 @@ def _dead_after(dead: Callable[..., Sequence[Any]]) -> Sequence[Any]:
 
 ATTACKS: dict[str, Attack] = {
     # What a handle of `acme` may answer when it is asked for what is `other`'s.
-    "log.allocate": (lambda acme, _: acme.log.allocate(1).first_seq, 1),
-    "log.insert": (lambda acme, v: _raises(InvariantError, lambda: acme.log.insert([_others_event(v)])), True),
-    "log.fill": (lambda acme, _: acme.log.fill([1, 2, 3]), 3),
-    "log.find": (lambda acme, _: dict(acme.log.find(["e1", "e2"])), {}),
-    "log.get": (lambda acme, _: dict(acme.log.get(["e1", "e2"])), {}),
-    "log.read_after": (lambda acme, _: list(acme.log.read_after(0, 10)), []),
-    "log.read_before": (lambda acme, _: list(acme.log.read_before(9, 10)), []),
-    "log.of_card": (lambda acme, _: list(acme.log.of_card("c1")), []),
+    "log.allocate": (lambda acme, _: acme.part(MongoEventLog).allocate(1).first_seq, 1),
+    "log.insert": (
+        lambda acme, v: _raises(InvariantError, lambda: acme.part(MongoEventLog).insert([_others_event(v)])),
+        True,
+    ),
+    "log.fill": (lambda acme, _: acme.part(MongoEventLog).fill([1, 2, 3]), 3),
+    "log.find": (lambda acme, _: dict(acme.part(MongoEventLog).find(["e1", "e2"])), {}),
+    "log.get": (lambda acme, _: dict(acme.part(MongoEventLog).get(["e1", "e2"])), {}),
+    "log.read_after": (lambda acme, _: list(acme.part(MongoEventLog).read_after(0, 10)), []),
+    "log.read_before": (lambda acme, _: list(acme.part(MongoEventLog).read_before(9, 10)), []),
+    "log.of_card": (lambda acme, _: list(acme.part(MongoEventLog).of_card("c1")), []),
     "log.read_range": (
-        lambda acme, _: list(acme.log.read_range(EventRange(EPOCH, EPOCH.replace(year=9999)), 0, 9, 10)),
+        lambda acme, _: list(
+            acme.part(MongoEventLog).read_range(EventRange(EPOCH, EPOCH.replace(year=9999)), 0, 9, 10)
+        ),
         [],
     ),
-    "log.mark_backfilled": (lambda acme, _: acme.log.mark_backfilled("s", [1, 2]), None),
-    "log.mark_dropped": (lambda acme, _: acme.log.mark_dropped("s", [1, 2]), None),
-    "log.head": (lambda acme, _: acme.log.head().last_seq, 0),
-    "log.horizon": (lambda acme, _: acme.log.horizon(0), Horizon(0)),
-    "log.clear_undrained": (lambda acme, _: acme.log.clear_undrained(2), True),
-    "log.flag_undrained": (lambda acme, _: acme.log.flag_undrained(), False),
-    "log.allocate_unless_staged": (lambda acme, _: acme.log.allocate_unless_staged(1).first_seq, 1),
-    "staged.add": (lambda acme, _: _raises(InvariantError, lambda: acme.staged.add([_STAGED_EVENT])), True),
-    "staged.exist": (lambda acme, _: acme.staged.exist(), False),
-    "staged.waiting": (lambda acme, _: acme.staged.waiting(10), ([], [])),
-    "staged.allocate": (lambda acme, _: _raises(InvariantError, lambda: acme.staged.allocate({"other": 1})), True),
-    "staged.insert": (lambda acme, v: _raises(InvariantError, lambda: acme.staged.insert([_others_event(v)])), True),
-    "staged.end": (lambda acme, _: acme.staged.end(["other|#task|staged-event"]), None),
-    "staged.set_aside": (lambda acme, _: acme.staged.set_aside("other|#task|staged-event"), None),
+    "log.mark_backfilled": (lambda acme, _: acme.part(MongoEventLog).mark_backfilled("s", [1, 2]), None),
+    "log.mark_dropped": (lambda acme, _: acme.part(MongoEventLog).mark_dropped("s", [1, 2]), None),
+    "log.head": (lambda acme, _: acme.part(MongoEventLog).head().last_seq, 0),
+    "log.horizon": (lambda acme, _: acme.part(MongoEventLog).horizon(0), Horizon(0)),
+    "log.clear_undrained": (lambda acme, _: acme.part(MongoEventLog).clear_undrained(2), True),
+    "log.flag_undrained": (lambda acme, _: acme.part(MongoEventLog).flag_undrained(), False),
+    "log.allocate_unless_staged": (lambda acme, _: acme.part(MongoEventLog).allocate_unless_staged(1).first_seq, 1),
+    "staged.add": (
+        lambda acme, _: _raises(InvariantError, lambda: acme.part(MongoStagedEvents).add([_STAGED_EVENT])),
+        True,
+    ),
+    "staged.exist": (lambda acme, _: acme.part(MongoStagedEvents).exist(), False),
+    "staged.waiting": (lambda acme, _: acme.part(MongoStagedEvents).waiting(10), ([], [])),
+    "staged.allocate": (
+        lambda acme, _: _raises(InvariantError, lambda: acme.part(MongoStagedEvents).allocate({"other": 1})),
+        True,
+    ),
+    "staged.insert": (
+        lambda acme, v: _raises(InvariantError, lambda: acme.part(MongoStagedEvents).insert([_others_event(v)])),
+        True,
+    ),
+    "staged.end": (lambda acme, _: acme.part(MongoStagedEvents).end(["other|#task|staged-event"]), None),
+    "staged.set_aside": (lambda acme, _: acme.part(MongoStagedEvents).set_aside("other|#task|staged-event"), None),
     "effects.merge_staged": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.merge_staged([StagedKey("other", "k")], t).due),
         [],
     ),
-    "progress.load": (lambda acme, _: acme.progress.load().seq, 0),
+    "progress.load": (lambda acme, _: acme.part(MongoDrainProgress).load().seq, 0),
     "progress.commit": (_commit_others, False),
-    "progress.journal": (lambda acme, _: list(acme.progress.journal(0, 9, 9)), []),
-    "progress.entries": (lambda acme, _: dict(acme.progress.entries(["j", "other|j"])), {}),
+    "progress.journal": (lambda acme, _: list(acme.part(MongoDrainProgress).journal(0, 9, 9)), []),
+    "progress.entries": (lambda acme, _: dict(acme.part(MongoDrainProgress).entries(["j", "other|j"])), {}),
     "effects.check": (
         lambda acme, _: _raises(InvariantError, lambda: acme.effects.check(new_effect(tenant="other"))),
         True,
@@ -407,158 +437,217 @@ ATTACKS: dict[str, Attack] = {
     "effects.count_in_key": (lambda acme, _: acme.effects.count_in_key("k"), 0),
     "effects.cancel_matches": (
         lambda acme, v: _in_transaction(
-            acme, lambda t: acme.effects.cancel_matches(t, [one.effect_id for one in v.effects()], said())
+            acme,
+            lambda t: acme.part(MongoAdministeredEffects).cancel_matches(
+                t, [one.effect_id for one in v.effects()], said()
+            ),
         ),
         frozenset(),
     ),
     "effects.cancel_replaced": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel_replaced(t, ["other|#task|t"], said())),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).cancel_replaced(t, ["other|#task|t"], said())
+        ),
         frozenset(),
     ),
     "effects.revoke": (lambda acme, _: acme.effects.revoke([_TASK.task_id]), []),
     "effects.cancel_many": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel_many(t, ["other|#task|t"], said())),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).cancel_many(t, ["other|#task|t"], said())
+        ),
         frozenset(),
     ),
     "effects.run_many_now": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_many_now(t, ["other|#task|t"], said())),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).run_many_now(t, ["other|#task|t"], said())
+        ),
         frozenset(),
     ),
     "audit.note": (
         lambda acme, _: _in_transaction(
-            acme, lambda t: acme.audit.note("effect:signalled", "other|#task|t", said(), t)
+            acme, lambda t: acme.part(MongoAuditLog).note("effect:signalled", "other|#task|t", said(), t)
         ),
         None,
     ),
     "effects.end_wait": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.end_wait(t, _OTHERS_WAIT, "0", said())),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).end_wait(t, _OTHERS_WAIT, "0", said())
+        ),
         False,
     ),
     "effects.terminate": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.terminate(t, "other|#task|t", said())),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).terminate(t, "other|#task|t", said())
+        ),
         False,
     ),
     "effects.next_in_queue": (lambda acme, _: acme.effects.next_in_queue("", 10), []),
     "effects.unblock": (lambda acme, _: acme.effects.unblock().queues, frozenset()),
     "effects.key_holder": (lambda acme, _: acme.effects.key_holder("held"), None),
-    "effects.limiter": (lambda acme, _: acme.effects.limiter("bot"), None),
+    "effects.limiter": (lambda acme, _: acme.part(MongoAdministeredEffects).limiter("bot"), None),
     "effects.wake_lines": (lambda acme, _: acme.effects.wake_lines(["acme|bot"]), None),
     "effects.hold_limiter": (lambda acme, _: acme.effects.hold_limiter("acme|bot", timedelta(hours=1), "a task"), None),
     "effects.remaining_hold": (lambda acme, _: acme.effects.remaining_hold("acme|bot"), timedelta(0)),
     "effects.has_earlier": (lambda acme, _: acme.effects.has_earlier("held", "sub", 2**60), False),
-    "effects.next_due": (lambda acme, _: acme.effects.next_due(), None),
-    "effects.get": (lambda acme, _: _raises(EffectNotFoundError, lambda: acme.effects.get(_HELD)), True),
-    "effects.list": (lambda acme, _: [*acme.effects.list(), *acme.effects.list(after="other|")], []),
+    "effects.next_due": (lambda acme, _: acme.part(MongoAdministeredEffects).next_due(), None),
+    "effects.get": (
+        lambda acme, _: _raises(EffectNotFoundError, lambda: acme.part(MongoAdministeredEffects).get(_HELD)),
+        True,
+    ),
+    "effects.list": (
+        lambda acme, _: [
+            *acme.part(MongoAdministeredEffects).list(),
+            *acme.part(MongoAdministeredEffects).list(after="other|"),
+        ],
+        [],
+    ),
     "effects.page": (
         lambda acme, _: [
             row
             for state in State
             for after in ("", f"{state.value}@0.0", f"{state.value}@9999999999999.0")
             for sub_id in (None, "sub")
-            for row in acme.effects.page(state, sub_id=sub_id, after=after).rows
+            for row in acme.part(MongoAdministeredEffects).page(state, sub_id=sub_id, after=after).rows
         ],
         [],
     ),
-    "effects.rows": (lambda acme, _: dict(acme.effects.rows([_HELD, "other|e1|sub"])), {}),
+    "effects.rows": (lambda acme, _: dict(acme.part(MongoAdministeredEffects).rows([_HELD, "other|e1|sub"])), {}),
     "effects.stored": (lambda acme, _: dict(acme.effects.stored([_HELD, "other|e1|sub"])), {}),
-    "effects.runs": (lambda acme, _: dict(acme.effects.runs(["other|e1|sub"])), {}),
+    "effects.runs": (lambda acme, _: dict(acme.part(MongoAdministeredEffects).runs(["other|e1|sub"])), {}),
     "effects.resume": (lambda acme, _: acme.effects.resume("sub", 10), 0),
     "audit.subjects": (
-        lambda acme, _: acme.audit.subjects(["lifecycle-observation:consumer-replayed"], ["c"]),
+        lambda acme, _: acme.part(MongoAuditLog).subjects(["lifecycle-observation:consumer-replayed"], ["c"]),
         frozenset(),
     ),
-    "progress.look": (lambda acme, _: acme.progress.look(), None),
-    "effects.launches_of": (lambda acme, _: list(acme.effects.launches_of(["e1", "other|e1"], "sub")), []),
-    "effects.runs_of": (lambda acme, _: dict(acme.effects.runs_of(["e1", "other|e1"])), {}),
+    "progress.look": (lambda acme, _: acme.part(MongoDrainProgress).look(), None),
+    "effects.launches_of": (
+        lambda acme, _: list(acme.part(MongoAdministeredEffects).launches_of(["e1", "other|e1"], "sub")),
+        [],
+    ),
+    "effects.runs_of": (lambda acme, _: dict(acme.part(MongoAdministeredEffects).runs_of(["e1", "other|e1"])), {}),
     "effects.pause_due": (lambda acme, _: acme.effects.pause_due({"sub"}, 10), 0),
     "effects.history_of": (
-        lambda acme, _: list(acme.effects.history_of(["e1", "e2", "other|e1"], ["other|e1", "e1"])),
+        lambda acme, _: list(
+            acme.part(MongoAdministeredEffects).history_of(["e1", "e2", "other|e1"], ["other|e1", "e1"])
+        ),
         [],
     ),
     "effects.made": (
-        lambda acme, _: list(acme.effects.made(["e1", "e2", "other|e1"], ["other|e1", "e1"])),
+        lambda acme, _: list(acme.part(MongoAdministeredEffects).made(["e1", "e2", "other|e1"], ["other|e1", "e1"])),
         [],
     ),
-    "effects.walk": (lambda acme, _: [*acme.effects.walk("", 10), *acme.effects.walk("other|", 10)], []),
+    "effects.walk": (
+        lambda acme, _: [
+            *acme.part(MongoAdministeredEffects).walk("", 10),
+            *acme.part(MongoAdministeredEffects).walk("other|", 10),
+        ],
+        [],
+    ),
     "effects.restore": (
         lambda acme, v: _raises(
             InvariantError,
             lambda: _in_transaction(
-                acme, lambda t: acme.effects.restore(t, [new_effect(9, tenant="other")], v.harness.now(), SAID)
+                acme,
+                lambda t: acme.part(MongoAdministeredEffects).restore(
+                    t, [new_effect(9, tenant="other")], v.harness.now(), SAID
+                ),
             ),
         ),
         True,
     ),
-    "effects.dead": (lambda acme, _: [*acme.effects.dead(DeadFilter()), *_dead_after(acme.effects.dead)], []),
-    "effects.dead_counts": (lambda acme, _: dict(acme.effects.dead_counts(DeadFilter())), {}),
+    "effects.dead": (
+        lambda acme, _: [
+            *acme.part(MongoAdministeredEffects).dead(DeadFilter()),
+            *_dead_after(acme.part(MongoAdministeredEffects).dead),
+        ],
+        [],
+    ),
+    "effects.dead_counts": (lambda acme, _: dict(acme.part(MongoAdministeredEffects).dead_counts(DeadFilter())), {}),
     "effects.replay": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.replay(t, [_FAILED, _DEAD, _HELD], SAID)),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).replay(t, [_FAILED, _DEAD, _HELD], SAID)
+        ),
         frozenset(),
     ),
     "effects.discard": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.discard(t, [_FAILED, _DEAD, _HELD], SAID)),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).discard(t, [_FAILED, _DEAD, _HELD], SAID)
+        ),
         frozenset(),
     ),
     "effects.rematched": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.rematched(t, _DEAD, SAID, 1)),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).rematched(t, _DEAD, SAID, 1)
+        ),
         False,
     ),
-    "effects.counts": (lambda acme, _: dict(acme.effects.counts()), {}),
+    "effects.counts": (lambda acme, _: dict(acme.part(MongoAdministeredEffects).counts()), {}),
     "subscriptions.add": (
-        lambda acme, _: _raises(InvariantError, lambda: acme.subscriptions.add(subscription("new", tenant="other"))),
+        lambda acme, _: _raises(
+            InvariantError, lambda: acme.part(MongoSubscriptions).add(subscription("new", tenant="other"))
+        ),
         True,
     ),
-    "subscriptions.enabled": (lambda acme, _: list(acme.subscriptions.enabled()), []),
-    "subscriptions.all": (lambda acme, _: list(acme.subscriptions.all()), []),
-    "subscriptions.get": (lambda acme, _: dict(acme.subscriptions.get(["sub", "other|sub"])), {}),
+    "subscriptions.enabled": (lambda acme, _: list(acme.part(MongoSubscriptions).enabled()), []),
+    "subscriptions.all": (lambda acme, _: list(acme.part(MongoSubscriptions).all()), []),
+    "subscriptions.get": (lambda acme, _: dict(acme.part(MongoSubscriptions).get(["sub", "other|sub"])), {}),
     "subscriptions.update": (
-        lambda acme, _: _raises(SubscriptionNotFoundError, lambda: acme.subscriptions.update("sub", lambda rule: rule)),
+        lambda acme, _: _raises(
+            SubscriptionNotFoundError, lambda: acme.part(MongoSubscriptions).update("sub", lambda rule: rule)
+        ),
         True,
     ),
     "subscriptions.set_enabled": (
         lambda acme, _: _raises(
-            SubscriptionNotFoundError, lambda: acme.subscriptions.set_enabled("sub", enabled=False)
+            SubscriptionNotFoundError, lambda: acme.part(MongoSubscriptions).set_enabled("sub", enabled=False)
         ),
         True,
     ),
-    "subscriptions.remember": (lambda acme, _: acme.subscriptions.remember([]), ""),
-    "subscriptions.remembered": (lambda acme, v: acme.subscriptions.remembered(v.rules), None),
-    "subscriptions.versions": (lambda acme, _: list(acme.subscriptions.versions("sub")), []),
+    "subscriptions.remember": (lambda acme, _: acme.part(MongoSubscriptions).remember([]), ""),
+    "subscriptions.remembered": (lambda acme, v: acme.part(MongoSubscriptions).remembered(v.rules), None),
+    "subscriptions.versions": (lambda acme, _: list(acme.part(MongoSubscriptions).versions("sub")), []),
     "subscriptions.pauses": (lambda acme, _: acme.subscriptions.pauses(), frozenset()),
     "subscriptions.pauses_and_hold": (
-        lambda acme, _: acme.subscriptions.pauses_and_hold("#endpoint:0"),
+        lambda acme, _: acme.part(MongoSubscriptions).pauses_and_hold("#endpoint:0"),
         (frozenset(), timedelta(0)),
     ),
     "subscriptions.pause": (
         lambda acme, _: _raises(
             InvariantError,
-            lambda: acme.subscriptions.pause(
+            lambda: acme.part(MongoSubscriptions).pause(
                 Scope(PauseKind.SUBSCRIPTION, "other", "sub"), operator_request("ann", "test", "op")
             ),
         ),
         True,
     ),
-    "subscriptions.due_deliveries": (lambda acme, _: acme.subscriptions.due_deliveries(Backlog("", 0), ["bot"]), {}),
+    "subscriptions.due_deliveries": (
+        lambda acme, _: acme.part(MongoSubscriptions).due_deliveries(Backlog("", 0), ["bot"]),
+        {},
+    ),
     "subscriptions.advance_deliveries": (
-        lambda acme, _: acme.subscriptions.advance_deliveries(["other|e1|sub"], datetime(2020, 1, 1, tzinfo=UTC)),
+        lambda acme, _: acme.part(MongoSubscriptions).advance_deliveries(
+            ["other|e1|sub"], datetime(2020, 1, 1, tzinfo=UTC)
+        ),
         None,
     ),
-    "subscriptions.release_deliveries": (lambda acme, _: acme.subscriptions.release_deliveries("sub"), None),
-    "subscriptions.free_ordering_keys": (lambda acme, _: acme.subscriptions.free_ordering_keys("sub"), None),
-    "subscriptions.remove": (lambda acme, _: acme.subscriptions.remove("sub"), False),
-    "cards.standing": (lambda acme, _: acme.cards.standing(["c1"]), frozenset()),
-    "cards.get": (lambda acme, _: _raises(CardNotFoundError, lambda: acme.cards.get("c1")), True),
-    "cards.linked": (lambda acme, _: acme.cards.linked("l"), None),
+    "subscriptions.release_deliveries": (lambda acme, _: acme.part(MongoSubscriptions).release_deliveries("sub"), None),
+    "subscriptions.free_ordering_keys": (lambda acme, _: acme.part(MongoSubscriptions).free_ordering_keys("sub"), None),
+    "subscriptions.remove": (lambda acme, _: acme.part(MongoSubscriptions).remove("sub"), False),
+    "cards.standing": (lambda acme, _: acme.part(MongoCards).standing(["c1"]), frozenset()),
+    "cards.get": (lambda acme, _: _raises(CardNotFoundError, lambda: acme.part(MongoCards).get("c1")), True),
+    "cards.linked": (lambda acme, _: acme.part(MongoCards).linked("l"), None),
     "cards.in_column": (
-        lambda acme, _: _in_transaction(acme, lambda t: list(acme.cards.in_column("b", "todo", t, 10))),
+        lambda acme, _: _in_transaction(acme, lambda t: list(acme.part(MongoCards).in_column("b", "todo", t, 10))),
         [],
     ),
-    "cards.listed": (lambda acme, _: list(acme.cards.listed("b")), []),
-    "boards.get": (lambda acme, _: _raises(BoardNotFoundError, lambda: acme.boards.get("b")), True),
-    "boards.all": (lambda acme, _: list(acme.boards.all()), []),
-    "boards.bindings": (lambda acme, _: dict(acme.boards.bindings(["b"])), {}),
+    "cards.listed": (lambda acme, _: list(acme.part(MongoCards).listed("b")), []),
+    "boards.get": (lambda acme, _: _raises(BoardNotFoundError, lambda: acme.part(MongoBoards).get("b")), True),
+    "boards.all": (lambda acme, _: list(acme.part(MongoBoards).all()), []),
+    "boards.bindings": (lambda acme, _: dict(acme.part(MongoBoards).bindings(["b"])), {}),
     "boards.put": (
-        lambda acme, v: _raises(InvariantError, lambda: _in_transaction(acme, lambda t: acme.boards.put(v.board, t))),
+        lambda acme, v: _raises(
+            InvariantError, lambda: _in_transaction(acme, lambda t: acme.part(MongoBoards).put(v.board, t))
+        ),
         True,
     ),
     "effects.ordered_launches": (
@@ -582,159 +671,203 @@ ATTACKS: dict[str, Attack] = {
         True,
     ),
     "cards.put": (
-        lambda acme, v: _raises(InvariantError, lambda: _in_transaction(acme, lambda t: acme.cards.put(v.card, t))),
-        True,
-    ),
-    "cards.deletions": (lambda acme, _: dict(acme.cards.deletions(["gone"])), {}),
-    "cards.live": (lambda acme, _: list(acme.cards.live()), []),
-    "stream.append": (lambda acme, _: tell(acme, deletion(1))[0].sequence, 1),
-    "stream.head": (lambda acme, _: acme.stream.head(), 0),
-    "stream.read_after": (lambda acme, _: acme.stream.read_after(0, 10), StreamPage(0, ())),
-    "stream.floor": (lambda acme, _: acme.stream.floor(), 1),
-    "stream.prune": (lambda acme, _: acme.stream.prune(9, timedelta(seconds=-9), 9), 0),
-    "audit.record": (
         lambda acme, v: _raises(
-            InvariantError, lambda: _in_transaction(acme, lambda t: acme.audit.record(v.event, "", "", t))
+            InvariantError, lambda: _in_transaction(acme, lambda t: acme.part(MongoCards).put(v.card, t))
         ),
         True,
     ),
-    "audit.rows": (lambda acme, _: list(acme.audit.rows()), []),
+    "cards.deletions": (lambda acme, _: dict(acme.part(MongoCards).deletions(["gone"])), {}),
+    "cards.live": (lambda acme, _: list(acme.part(MongoCards).live()), []),
+    "stream.append": (lambda acme, _: tell(acme, deletion(1))[0].sequence, 1),
+    "stream.head": (lambda acme, _: as_observed(acme).stream.head(), 0),
+    "stream.read_after": (lambda acme, _: as_observed(acme).stream.read_after(0, 10), StreamPage(0, ())),
+    "stream.floor": (lambda acme, _: as_observed(acme).stream.floor(), 1),
+    "stream.prune": (lambda acme, _: as_observed(acme).stream.prune(9, timedelta(seconds=-9), 9), 0),
+    "audit.record": (
+        lambda acme, v: _raises(
+            InvariantError, lambda: _in_transaction(acme, lambda t: acme.part(MongoAuditLog).record(v.event, "", "", t))
+        ),
+        True,
+    ),
+    "audit.rows": (lambda acme, _: list(acme.part(MongoAuditLog).rows()), []),
     "consumers.register": (lambda acme, _: register(acme, "theirs").cursor, None),
     "consumers.look": (
-        lambda acme, _: replace(acme.consumers.look("theirs"), now=EPOCH),
+        lambda acme, _: replace(as_observed(acme).consumers.look("theirs"), now=EPOCH),
         ConsumerSnapshot(consumer=None, head=0, now=EPOCH),
     ),
-    "consumers.all": (lambda acme, _: list(acme.consumers.all()), []),
-    "consumers.lease": (lambda acme, _: acme.consumers.lease("theirs", "worker-1", LEASE), None),
-    "consumers.renew": (lambda acme, v: acme.consumers.renew(v.lease, LEASE), False),
-    "consumers.acknowledge": (lambda acme, v: acme.consumers.acknowledge(v.lease, read=2, sequence=3), False),
+    "consumers.all": (lambda acme, _: list(as_observed(acme).consumers.all()), []),
+    "consumers.lease": (lambda acme, _: as_observed(acme).consumers.lease("theirs", "worker-1", LEASE), None),
+    "consumers.renew": (lambda acme, v: as_observed(acme).consumers.renew(v.lease, LEASE), False),
+    "consumers.acknowledge": (
+        lambda acme, v: as_observed(acme).consumers.acknowledge(v.lease, read=2, sequence=3),
+        False,
+    ),
     "consumers.acknowledge_in": (
         lambda acme, v: _raises(
             LeaseLostError,
-            lambda: _in_transaction(acme, lambda t: acme.consumers.acknowledge_in(t, v.lease, read=2, sequence=3)),
+            lambda: _in_transaction(
+                acme, lambda t: as_observed(acme).consumers.acknowledge_in(t, v.lease, read=2, sequence=3)
+            ),
         ),
         True,
     ),
     "consumers.fail": (
-        lambda acme, v: acme.consumers.fail(v.lease, event_id="e", attempts=1, delay=HOLD, failure_class="KeyError"),
+        lambda acme, v: as_observed(acme).consumers.fail(
+            v.lease, event_id="e", attempts=1, delay=HOLD, failure_class="KeyError"
+        ),
         False,
     ),
     "consumers.dead_letter": (
-        lambda acme, v: acme.consumers.dead_letter(v.lease, v.parked, read=2, attempts=10, failure_class="KeyError"),
+        lambda acme, v: as_observed(acme).consumers.dead_letter(
+            v.lease, v.parked, read=2, attempts=10, failure_class="KeyError"
+        ),
         False,
     ),
-    "consumers.reconciled": (lambda acme, v: acme.consumers.reconciled(v.lease, head=9, why=""), False),
-    "consumers.begin": (lambda acme, v: acme.consumers.begin(v.lease), False),
-    "consumers.stop": (lambda acme, v: acme.consumers.stop(v.lease, "why"), False),
-    "consumers.release": (lambda acme, v: acme.consumers.release(v.lease, idle=True, delay=HOLD), False),
-    "consumers.wake": (lambda acme, _: list(acme.consumers.wake(["theirs"])), []),
+    "consumers.reconciled": (lambda acme, v: as_observed(acme).consumers.reconciled(v.lease, head=9, why=""), False),
+    "consumers.begin": (lambda acme, v: as_observed(acme).consumers.begin(v.lease), False),
+    "consumers.stop": (lambda acme, v: as_observed(acme).consumers.stop(v.lease, "why"), False),
+    "consumers.release": (lambda acme, v: as_observed(acme).consumers.release(v.lease, idle=True, delay=HOLD), False),
+    "consumers.wake": (lambda acme, _: list(as_observed(acme).consumers.wake(["theirs"])), []),
     "consumers.require_reconcile": (
-        lambda acme, _: _raises(ConsumerNotFoundError, lambda: acme.consumers.require_reconcile("theirs", "", "")),
+        lambda acme, _: _raises(
+            ConsumerNotFoundError, lambda: as_observed(acme).consumers.require_reconcile("theirs", "", "")
+        ),
         True,
     ),
     "consumers.skip": (
-        lambda acme, _: _raises(ConsumerNotFoundError, lambda: acme.consumers.skip("theirs", "", "")),
+        lambda acme, _: _raises(ConsumerNotFoundError, lambda: as_observed(acme).consumers.skip("theirs", "", "")),
         True,
     ),
     "consumers.retire": (
-        lambda acme, _: _raises(ConsumerNotFoundError, lambda: acme.consumers.retire("theirs", "", "")),
+        lambda acme, _: _raises(ConsumerNotFoundError, lambda: as_observed(acme).consumers.retire("theirs", "", "")),
         True,
     ),
     "consumers.set_paused": (
         lambda acme, _: [
-            *acme.consumers.set_paused(None, SAID, paused=True),
-            *acme.consumers.set_paused(["theirs"], SAID, paused=True),
+            *as_observed(acme).consumers.set_paused(None, SAID, paused=True),
+            *as_observed(acme).consumers.set_paused(["theirs"], SAID, paused=True),
         ],
         [],
     ),
     "consumers.letters": (
         lambda acme, _: [
-            *acme.consumers.letters(),
-            *acme.consumers.letters(consumer_id="theirs"),
-            *acme.consumers.letters(after="other|"),
+            *as_observed(acme).consumers.letters(),
+            *as_observed(acme).consumers.letters(consumer_id="theirs"),
+            *as_observed(acme).consumers.letters(after="other|"),
         ],
         [],
     ),
     "consumers.letter": (
-        lambda acme, v: _raises(LetterNotFoundError, lambda: acme.consumers.letter("theirs", v.parked.event_id)),
-        True,
-    ),
-    "consumers.dead": (lambda acme, _: [*acme.consumers.dead(DeadFilter()), *_dead_after(acme.consumers.dead)], []),
-    "consumers.dead_counts": (lambda acme, _: dict(acme.consumers.dead_counts(DeadFilter())), {}),
-    "consumers.ask_replay": (
         lambda acme, v: _raises(
-            LetterNotFoundError, lambda: acme.consumers.ask_replay("theirs", v.parked.event_id, "", "")
+            LetterNotFoundError, lambda: as_observed(acme).consumers.letter("theirs", v.parked.event_id)
         ),
         True,
     ),
-    "consumers.replayed": (lambda acme, v: acme.consumers.replayed(v.lease, v.parked.event_id, why=""), False),
+    "consumers.dead": (
+        lambda acme, _: [
+            *as_observed(acme).consumers.dead(DeadFilter()),
+            *_dead_after(as_observed(acme).consumers.dead),
+        ],
+        [],
+    ),
+    "consumers.dead_counts": (lambda acme, _: dict(as_observed(acme).consumers.dead_counts(DeadFilter())), {}),
+    "consumers.ask_replay": (
+        lambda acme, v: _raises(
+            LetterNotFoundError, lambda: as_observed(acme).consumers.ask_replay("theirs", v.parked.event_id, "", "")
+        ),
+        True,
+    ),
+    "consumers.replayed": (
+        lambda acme, v: as_observed(acme).consumers.replayed(v.lease, v.parked.event_id, why=""),
+        False,
+    ),
     "consumers.replayed_in": (
         lambda acme, v: _raises(
             LeaseLostError,
-            lambda: _in_transaction(acme, lambda t: acme.consumers.replayed_in(t, v.lease, v.parked.event_id, why="")),
+            lambda: _in_transaction(
+                acme, lambda t: as_observed(acme).consumers.replayed_in(t, v.lease, v.parked.event_id, why="")
+            ),
         ),
         True,
     ),
     "consumers.replay_failed": (
-        lambda acme, v: acme.consumers.replay_failed(v.lease, v.parked.event_id, failure_class="KeyError"),
+        lambda acme, v: as_observed(acme).consumers.replay_failed(v.lease, v.parked.event_id, failure_class="KeyError"),
         False,
     ),
     "consumers.resolve": (
         lambda acme, v: _raises(
-            LetterNotFoundError, lambda: acme.consumers.resolve("theirs", v.parked.event_id, "", "")
+            LetterNotFoundError, lambda: as_observed(acme).consumers.resolve("theirs", v.parked.event_id, "", "")
         ),
         True,
     ),
-    "consumers.prune_letters": (lambda acme, _: acme.consumers.prune_letters(timedelta(seconds=-9), 9), 0),
-    "consumers.lags": (lambda acme, _: dict(acme.consumers.lags()), {}),
-    "consumers.oldest_unacknowledged": (lambda acme, _: dict(acme.consumers.oldest_unacknowledged()), {}),
-    "event_data.require_privilege": (lambda acme, _: acme.event_data.require_privilege(), None),
+    "consumers.prune_letters": (lambda acme, _: as_observed(acme).consumers.prune_letters(timedelta(seconds=-9), 9), 0),
+    "consumers.lags": (lambda acme, _: dict(as_observed(acme).consumers.lags()), {}),
+    "consumers.oldest_unacknowledged": (lambda acme, _: dict(as_observed(acme).consumers.oldest_unacknowledged()), {}),
+    "event_data.require_privilege": (lambda acme, _: acme.part(MongoEventData).require_privilege(), None),
     "event_data.erase_outcomes": (
         lambda acme, v: _in_transaction(
-            acme, lambda t: acme.event_data.erase_outcomes([one.event_id for one in v.effects()], t)
+            acme, lambda t: acme.part(MongoEventData).erase_outcomes([one.event_id for one in v.effects()], t)
         ),
         None,
     ),
     "event_data.add_batch": (
-        lambda acme, v: acme.event_data.add_batch([f"{v.harness.other.tenant_id}|e1"], "acme|#batch|claim"),
+        lambda acme, v: acme.part(MongoEventData).add_batch([f"{v.harness.other.tenant_id}|e1"], "acme|#batch|claim"),
         None,
     ),
     "task_data.give_places": (
-        lambda acme, v: acme.task_data.give_places({one.effect_id: Place("root") for one in v.effects()}),
+        lambda acme, v: acme.part(MongoTenantTasks).give_places({one.effect_id: Place("root") for one in v.effects()}),
         None,
     ),
-    "tenant_data.effects": (lambda acme, _: list(acme.tenant_data.effects()), []),
-    "event_data.erase_keys": (lambda acme, v: acme.event_data.erase_keys([one.effect_id for one in v.effects()]), True),
-    "event_data.erase_chunks": (lambda acme, v: acme.event_data.erase_chunks(["e1"], v.effects()), True),
+    "tenant_data.effects": (lambda acme, _: list(acme.part(MongoTenantData).effects()), []),
+    "event_data.erase_keys": (
+        lambda acme, v: acme.part(MongoEventData).erase_keys([one.effect_id for one in v.effects()]),
+        True,
+    ),
+    "event_data.erase_chunks": (lambda acme, v: acme.part(MongoEventData).erase_chunks(["e1"], v.effects()), True),
     "event_data.erase": (
         lambda acme, v: _in_transaction(
-            acme, lambda t: acme.event_data.erase([v.harness.other.log.get(["e1"])["e1"]], t)
+            acme, lambda t: acme.part(MongoEventData).erase([v.harness.other.part(MongoEventLog).get(["e1"])["e1"]], t)
         ),
         None,
     ),
-    "task_data.move": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.move(v.effects(), "q", t)), 0),
-    "task_data.needed": (lambda acme, v: acme.task_data.needed(v.effects(), list(State)), set()),
-    "task_data.not_erasable": (lambda acme, v: acme.task_data.not_erasable(v.effects()), set()),
-    "task_data.review_again": (lambda acme, v: acme.task_data.review_again(v.effects(state="done"), EPOCH), None),
-    "task_data.keep_undone": (
-        lambda acme, _: acme.task_data.keep_undone([_UNDO], datetime(9000, 1, 1, tzinfo=UTC)),
+    "task_data.move": (
+        lambda acme, v: _in_transaction(acme, lambda t: acme.part(MongoTenantTasks).move(v.effects(), "q", t)),
+        0,
+    ),
+    "task_data.needed": (lambda acme, v: acme.part(MongoTenantTasks).needed(v.effects(), list(State)), set()),
+    "task_data.not_erasable": (lambda acme, v: acme.part(MongoTenantTasks).not_erasable(v.effects()), set()),
+    "task_data.review_again": (
+        lambda acme, v: acme.part(MongoTenantTasks).review_again(v.effects(state="done"), EPOCH),
         None,
     ),
-    "task_data.expire": (lambda acme, v: acme.task_data.expire(v.effects(state="done")), None),
-    "task_data.erase": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.erase(v.effects(), t)), []),
-    "task_data.review_chords": (lambda acme, _: acme.task_data.review_chords(["theirs"], EPOCH), None),
-    "task_data.erase_output": (lambda acme, v: acme.task_data.erase_output(v.effects()), None),
-    "task_data.erase_own_tasks": (lambda acme, _: acme.task_data.erase_own_tasks(), None),
-    "task_data.forget_failures": (lambda acme, _: acme.task_data.forget_failures([_FAILED]), None),
-    "tenant_data.unfinished": (lambda acme, _: acme.tenant_data.unfinished(), 0),
-    "tenant_data.has_open_chord": (lambda acme, _: acme.tenant_data.has_open_chord(), False),
-    "tenant_data.counts": (lambda acme, _: sum(acme.tenant_data.counts().values()), 0),
-    "tenant_data.require_privilege": (lambda acme, _: acme.tenant_data.require_privilege(), None),
-    "tenant_data.delete_sources": (lambda acme, _: list(acme.tenant_data.delete_sources()), []),
-    "tenant_data.delete_records": (lambda acme, _: list(acme.tenant_data.delete_records()), []),
-    "tenant_data.delete_mentions": (lambda acme, _: acme.tenant_data.delete_mentions(), None),
-    "tenant_data.delete_counters": (lambda acme, _: _in_transaction(acme, acme.tenant_data.delete_counters), None),
-    "transactions.begin": (lambda acme, _: _in_transaction(acme, lambda _: acme.cards.standing(["c1"])), frozenset()),
+    "task_data.keep_undone": (
+        lambda acme, _: acme.part(MongoTenantTasks).keep_undone([_UNDO], datetime(9000, 1, 1, tzinfo=UTC)),
+        None,
+    ),
+    "task_data.expire": (lambda acme, v: acme.part(MongoTenantTasks).expire(v.effects(state="done")), None),
+    "task_data.erase": (
+        lambda acme, v: _in_transaction(acme, lambda t: acme.part(MongoTenantTasks).erase(v.effects(), t)),
+        [],
+    ),
+    "task_data.review_chords": (lambda acme, _: acme.part(MongoTenantTasks).review_chords(["theirs"], EPOCH), None),
+    "task_data.erase_output": (lambda acme, v: acme.part(MongoTenantTasks).erase_output(v.effects()), None),
+    "task_data.erase_own_tasks": (lambda acme, _: acme.part(MongoTenantTasks).erase_own_tasks(), None),
+    "task_data.forget_failures": (lambda acme, _: acme.part(MongoTenantTasks).forget_failures([_FAILED]), None),
+    "tenant_data.unfinished": (lambda acme, _: acme.part(MongoTenantData).unfinished(), 0),
+    "tenant_data.has_open_chord": (lambda acme, _: acme.part(MongoTenantData).has_open_chord(), False),
+    "tenant_data.counts": (lambda acme, _: sum(acme.part(MongoTenantData).counts().values()), 0),
+    "tenant_data.require_privilege": (lambda acme, _: acme.part(MongoTenantData).require_privilege(), None),
+    "tenant_data.delete_sources": (lambda acme, _: list(acme.part(MongoTenantData).delete_sources()), []),
+    "tenant_data.delete_records": (lambda acme, _: list(acme.part(MongoTenantData).delete_records()), []),
+    "tenant_data.delete_mentions": (lambda acme, _: acme.part(MongoTenantData).delete_mentions(), None),
+    "tenant_data.delete_counters": (
+        lambda acme, _: _in_transaction(acme, acme.part(MongoTenantData).delete_counters),
+        None,
+    ),
+    "transactions.begin": (
+        lambda acme, _: _in_transaction(acme, lambda _: acme.part(MongoCards).standing(["c1"])),
+        frozenset(),
+    ),
     "transactions.relay_session": (lambda acme, _: bool(acme.transactions.relay_session()), True),
     "transactions.is_conflict": (lambda acme, _: acme.transactions.is_conflict(ValueError()), False),
     "transactions.begin_async": (
@@ -757,7 +890,7 @@ def test_a_tenants_store_neither_returns_nor_changes_another_tenants_data(harnes
     victim = Victim(harness)
     victim.add_ended_tasks()
     harness.other.effects.enqueue([_TASK])
-    harness.other.staged.add([_STAGED_EVENT])
+    harness.other.part(MongoStagedEvents).add([_STAGED_EVENT])
     _in_transaction(harness.other, lambda t: harness.other.effects.enqueue([_STAGED_CALL], t))
     before = victim.everything()
     attack, answer = ATTACKS[call]
@@ -779,11 +912,11 @@ def test_a_claim_of_one_tenants_effects_settles_no_run_of_another(harness: Harne
 def test_an_effect_of_another_tenant_under_ones_own_key_is_neither_listed_nor_counted(harness: Harness) -> None:
     materialize(harness.acme, 1, now=harness.now())
     harness.put_raw("trigger_effects", {**harness.row("acme|e1|sub"), "_id": "acme|e2|sub", "tenant_id": "other"})
-    assert [row["_id"] for row in harness.acme.effects.list()] == ["acme|e1|sub"]
-    assert harness.acme.effects.counts() == {"pending": 1}
+    assert [row["_id"] for row in harness.acme.part(MongoAdministeredEffects).list()] == ["acme|e1|sub"]
+    assert harness.acme.part(MongoAdministeredEffects).counts() == {"pending": 1}
     assert len(claim(harness.acme, 10, LEASE).effects) == 1
     with pytest.raises(EffectNotFoundError):
-        harness.acme.effects.get("acme|e2|sub")
+        harness.acme.part(MongoAdministeredEffects).get("acme|e2|sub")
 
 
 @pytest.mark.promise("L21")
@@ -801,22 +934,22 @@ def test_a_group_reads_only_its_own_tenants_events_and_subscriptions(harness):
         append(store, "first", "second")
     group = harness.store.group(["a", "b"])
     event_ids = {"a": ["first"], "b": ["second", "missing"], "unnamed": ["first"]}
-    read = group.launches(event_ids, {"a": ["s"], "b": ["missing"], "unnamed": ["s"]})
+    read = group.part(MongoGroup).launches(event_ids, {"a": ["s"], "b": ["missing"], "unnamed": ["s"]})
     events = {tenant: data.events for tenant, data in read.items()}
     found = {tenant: [(event.tenant_id, event.event_id) for event in own.values()] for tenant, own in events.items()}
     assert found == {"a": [("a", "first")], "b": [("b", "second")]}
     subscriptions = {tenant: data.subscriptions for tenant, data in read.items()}
-    assert subscriptions == {"a": harness.store.tenant("a").subscriptions.get(["s"]), "b": {}}
+    assert subscriptions == {"a": harness.store.tenant("a").part(MongoSubscriptions).get(["s"]), "b": {}}
 
 
 @pytest.mark.promise("L21")
 def test_retention_prunes_only_the_events_of_the_named_tenant(harness):
     victim = Victim(harness)
     append(harness.acme, "e1", "e2")
-    harness.acme.progress.load()
+    harness.acme.part(MongoDrainProgress).load()
     harness.change("trigger_cursors", "acme", seq=2)
     before = victim.everything()
-    harness.store.maintenance.retention.prune_events("acme", timedelta(minutes=-1), 10)
+    harness.store.part(MongoRetention).prune_events("acme", timedelta(minutes=-1), 10)
     assert harness.raw("board_events", tenant_id="acme") == []
     assert victim.everything() == before
 
@@ -824,7 +957,7 @@ def test_retention_prunes_only_the_events_of_the_named_tenant(harness):
 @pytest.mark.promise("L21")
 def test_retention_reads_no_arguments_or_results_across_tenants(harness):
     Victim(harness).add_ended_tasks()
-    rows = harness.store.maintenance.retention.to_review(harness.now(), 10)
+    rows = harness.store.part(MongoRetention).to_review(harness.now(), 10)
     assert {field for row in rows for field in row.document} - {"trace"} == {
         "_id",
         "tenant_id",
@@ -840,8 +973,8 @@ def test_releasing_deliveries_moves_only_those_of_its_tenant_and_subscription(ha
     materialize(harness.acme, 1, now=harness.now())
     queue = str(StoredQueue("hooks", key=endpoint_key("former")))
     harness.change("trigger_effects", "acme|e1|sub", queue=queue)
-    harness.store.tenant("other").subscriptions.release_deliveries("sub")
-    harness.acme.subscriptions.release_deliveries("another")
+    harness.store.tenant("other").part(MongoSubscriptions).release_deliveries("sub")
+    harness.acme.part(MongoSubscriptions).release_deliveries("another")
     assert harness.row("acme|e1|sub")["queue"] == queue
-    harness.acme.subscriptions.release_deliveries("sub")
+    harness.acme.part(MongoSubscriptions).release_deliveries("sub")
     assert harness.row("acme|e1|sub")["queue"] == "hooks"

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
+from outbox_core.events.store.undrained import MongoUndrained
+from outbox_core.schema.steps import MongoSchema
 from tests.harness.examples import append, claim, materialize
 
 if TYPE_CHECKING:
@@ -59,7 +62,7 @@ def test_undrained_tenants_are_reported_in_pages_of_ascending_ids(harness: Harne
     tenants = [f"t{number}" for number in range(5)]
     for tenant_id in reversed(tenants):
         append(harness.store.tenant(tenant_id), "e1")
-    assert harness.store.tenant("t2").log.clear_undrained(1)
+    assert harness.store.tenant("t2").part(MongoEventLog).clear_undrained(1)
     maintenance = harness.store.maintenance
     assert maintenance.undrained_tenants("", 2) == ["t0", "t1"]
     assert maintenance.undrained_tenants("t1", 2) == ["t3", "t4"]
@@ -98,14 +101,14 @@ def test_a_tenant_whose_flag_is_wrong_is_found_in_pages(harness: Harness) -> Non
         store = harness.store.tenant(tenant_id)
         append(store, "e1", "e2")
         if tenant_id != "t1":
-            assert store.log.clear_undrained(2)
-    drained = harness.store.tenant("t3").progress
+            assert store.part(MongoEventLog).clear_undrained(2)
+    drained = harness.store.tenant("t3").part(MongoDrainProgress)
     read = drained.load()
     assert drained.commit(read, seq=2, marks=(), poison=read.poison, entry=None)
     found: list[str] = []
     after, pages = "", 0
     while True:
-        lagging, after = harness.store.maintenance.lagging_tenants(after, 2)
+        lagging, after = harness.store.part(MongoUndrained).lagging_tenants(after, 2)
         found += lagging
         pages += 1
         if not after:
@@ -116,6 +119,6 @@ def test_a_tenant_whose_flag_is_wrong_is_found_in_pages(harness: Harness) -> Non
 
 @pytest.mark.promise("L20")
 def test_bringing_the_schema_up_to_date_again_does_nothing(harness: Harness) -> None:
-    harness.store.maintenance.ensure_schema()
-    assert list(harness.store.maintenance.pending_schema()) == []
-    assert list(harness.store.maintenance.ensure_schema()) == []
+    harness.store.part(MongoSchema).ensure_schema()
+    assert list(harness.store.part(MongoSchema).pending_schema()) == []
+    assert list(harness.store.part(MongoSchema).ensure_schema()) == []

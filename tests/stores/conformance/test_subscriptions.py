@@ -10,6 +10,7 @@ import pytest
 from outbox_core.errors import SubscriptionNotFoundError
 from outbox_core.events.model import Horizon
 from outbox_core.events.subscriptions import Subscription
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.harness.examples import subscription
 
 if TYPE_CHECKING:
@@ -33,22 +34,22 @@ def test_a_subscription_is_read_back_as_it_was_stored(harness: Harness) -> None:
         horizon=Horizon(7, ((3, 4),)),
         created_at=harness.now(),
     )
-    assert harness.acme.subscriptions.add(rule) is True
-    assert harness.acme.subscriptions.enabled() == [rule]
-    assert harness.acme.subscriptions.all() == [rule]
-    assert harness.acme.subscriptions.get(["sub", "none"]) == {"sub": rule}
+    assert harness.acme.part(MongoSubscriptions).add(rule) is True
+    assert harness.acme.part(MongoSubscriptions).enabled() == [rule]
+    assert harness.acme.part(MongoSubscriptions).all() == [rule]
+    assert harness.acme.part(MongoSubscriptions).get(["sub", "none"]) == {"sub": rule}
 
 
 def test_a_subscription_with_an_id_that_exists_is_left_as_it_is(harness: Harness) -> None:
-    assert harness.acme.subscriptions.add(subscription(bot_id="first")) is True
-    assert harness.acme.subscriptions.add(subscription(bot_id="second")) is False
-    (kept,) = harness.acme.subscriptions.all()
+    assert harness.acme.part(MongoSubscriptions).add(subscription(bot_id="first")) is True
+    assert harness.acme.part(MongoSubscriptions).add(subscription(bot_id="second")) is False
+    (kept,) = harness.acme.part(MongoSubscriptions).all()
     assert kept.bot_id == "first"
 
 
 @pytest.mark.promise("E07")
 def test_enabling_sets_a_new_horizon_and_enabling_again_leaves_it(harness: Harness) -> None:
-    rules = harness.acme.subscriptions
+    rules = harness.acme.part(MongoSubscriptions)
     rules.add(subscription(horizon=Horizon(1)))
     assert rules.set_enabled("sub", enabled=True, horizon=Horizon(5)) is False
     assert rules.enabled()[0].horizon == Horizon(1)
@@ -62,20 +63,23 @@ def test_enabling_sets_a_new_horizon_and_enabling_again_leaves_it(harness: Harne
 def test_a_subscription_that_does_not_exist_is_neither_enabled_nor_disabled(harness: Harness) -> None:
     for enabled in (True, False):
         with pytest.raises(SubscriptionNotFoundError):
-            harness.acme.subscriptions.set_enabled("none", enabled=enabled, horizon=Horizon(1))
-    assert harness.acme.subscriptions.all() == []
+            harness.acme.part(MongoSubscriptions).set_enabled("none", enabled=enabled, horizon=Horizon(1))
+    assert harness.acme.part(MongoSubscriptions).all() == []
 
 
 def test_a_subscription_is_removed_once(harness: Harness) -> None:
-    harness.acme.subscriptions.add(subscription())
-    assert [harness.acme.subscriptions.remove("sub"), harness.acme.subscriptions.remove("sub")] == [True, False]
-    assert harness.acme.subscriptions.get(["sub"]) == {}
+    harness.acme.part(MongoSubscriptions).add(subscription())
+    assert [
+        harness.acme.part(MongoSubscriptions).remove("sub"),
+        harness.acme.part(MongoSubscriptions).remove("sub"),
+    ] == [True, False]
+    assert harness.acme.part(MongoSubscriptions).get(["sub"]) == {}
 
 
 def test_subscriptions_come_by_id(harness: Harness) -> None:
     for sub_id in ("c", "a", "b"):
-        harness.acme.subscriptions.add(subscription(sub_id))
-    assert [rule.sub_id for rule in harness.acme.subscriptions.all()] == ["a", "b", "c"]
+        harness.acme.part(MongoSubscriptions).add(subscription(sub_id))
+    assert [rule.sub_id for rule in harness.acme.part(MongoSubscriptions).all()] == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize(
@@ -94,14 +98,14 @@ def test_a_subscription_that_does_not_decode_matches_nothing_and_is_reported(
     harness: Harness, broken: dict[str, object]
 ) -> None:
     for sub_id in ("good", "sub"):
-        harness.acme.subscriptions.add(subscription(sub_id))
+        harness.acme.part(MongoSubscriptions).add(subscription(sub_id))
     harness.change("trigger_subscriptions", "acme|sub", **broken)
     told: list[str] = []
-    assert [rule.sub_id for rule in harness.acme.subscriptions.enabled(told.append)] == ["good"]
-    assert harness.acme.subscriptions.enabled() == harness.acme.subscriptions.enabled(told.append)
+    assert [rule.sub_id for rule in harness.acme.part(MongoSubscriptions).enabled(told.append)] == ["good"]
+    assert harness.acme.part(MongoSubscriptions).enabled() == harness.acme.part(MongoSubscriptions).enabled(told.append)
     assert len(told) == 2
     assert told[0] == told[1] != ""
-    read = harness.acme.subscriptions.get(["good", "sub"])
+    read = harness.acme.part(MongoSubscriptions).get(["good", "sub"])
     assert isinstance(read["good"], Subscription)
     assert isinstance(read["sub"], str)
 
@@ -110,16 +114,16 @@ def test_a_subscription_that_does_not_decode_matches_nothing_and_is_reported(
 def test_a_subscription_of_another_version_has_defaults_and_keeps_what_this_one_does_not_know(harness: Harness) -> None:
     document = {"_id": "acme|sub", "tenant_id": "acme", "sub_id": "sub", "bot_id": "bot", "of_a_later_version": 1}
     harness.put_raw("trigger_subscriptions", document)
-    (rule,) = harness.acme.subscriptions.enabled()
+    (rule,) = harness.acme.part(MongoSubscriptions).enabled()
     assert replace(rule, created_at=None) == subscription()
-    assert harness.acme.subscriptions.set_enabled("sub", enabled=False) is True
+    assert harness.acme.part(MongoSubscriptions).set_enabled("sub", enabled=False) is True
     (stored,) = harness.raw("trigger_subscriptions")
     assert (stored["of_a_later_version"], stored["enabled"]) == (1, False)
 
 
 @pytest.mark.promise("O02")
 def test_subscriptions_are_kept_as_they_were_and_found_by_the_name_of_their_set(harness: Harness) -> None:
-    rules = harness.acme.subscriptions
+    rules = harness.acme.part(MongoSubscriptions)
     for sub_id in ("b", "a"):
         rules.add(subscription(sub_id=sub_id, vars={"n": 1, "deep": {"x": [1]}}, horizon=Horizon(7, ((3, 4),))))
     then = rules.enabled()
@@ -134,9 +138,9 @@ def test_subscriptions_are_kept_as_they_were_and_found_by_the_name_of_their_set(
 
 @pytest.mark.promise("O02")
 def test_a_set_of_subscriptions_is_stored_once_and_a_changed_subscription_makes_another(harness: Harness) -> None:
-    harness.acme.subscriptions.add(subscription())
-    first = harness.acme.subscriptions.remember(harness.acme.subscriptions.enabled())
-    again = harness.other_process().tenant("acme").subscriptions
+    harness.acme.part(MongoSubscriptions).add(subscription())
+    first = harness.acme.part(MongoSubscriptions).remember(harness.acme.part(MongoSubscriptions).enabled())
+    again = harness.other_process().tenant("acme").part(MongoSubscriptions)
     assert again.remember(again.enabled()) == first
     assert (len(harness.raw("rule_sets")), len(harness.raw("rule_versions"))) == (1, 1)
     again.set_enabled("sub", enabled=False)
@@ -149,12 +153,12 @@ def test_a_set_of_subscriptions_is_stored_once_and_a_changed_subscription_makes_
 @pytest.mark.promise("O02")
 def test_a_set_of_subscriptions_left_incomplete_by_a_crash_is_completed(harness: Harness) -> None:
     """The versions are written first: a set that is there is whole."""
-    rules = harness.acme.subscriptions
+    rules = harness.acme.part(MongoSubscriptions)
     for sub_id in ("a", "b"):
         rules.add(subscription(sub_id=sub_id))
     name = rules.remember(rules.enabled()[:1])
     assert name
-    later = harness.other_process().tenant("acme").subscriptions
+    later = harness.other_process().tenant("acme").part(MongoSubscriptions)
     whole = later.remember(later.enabled())
     assert [rule.sub_id for rule in rules.remembered(whole) or ()] == ["a", "b"]
     assert len(harness.raw("rule_versions")) == 2

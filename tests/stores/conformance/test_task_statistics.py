@@ -9,6 +9,7 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.store.effects_codec import task_document
 from outbox_core.engine.telemetry.task_runs import By, Histogram, Runs, Series
 from outbox_core.operations.metrics.store import task_counts
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.tasks.summary import task_metrics, task_summary
 from outbox_core.telemetry.runs_codec import Period, activity_increments
 from tests.harness.examples import materialize
@@ -53,7 +54,7 @@ def test_stored_tasks_are_counted_by_state_name_queue_and_tenant(harness):
     put(harness, "report", state="paused", queue="slow.eu")
     put(harness, "outbox.publish", state="failed", attempts=3, queue="slow.eu")
     materialize(harness.acme, 2, now=harness.now())
-    summary = task_summary(harness.store.metrics, 60, None)
+    summary = task_summary(harness.store.part(MongoMetricsStore), 60, None)
     mail = {"waiting": 2, "scheduled": 1, "retrying": 2, "suspended": 1}
     assert list(stored(summary.by_name).items()) == [
         ("mail", mail),
@@ -64,7 +65,9 @@ def test_stored_tasks_are_counted_by_state_name_queue_and_tenant(harness):
     assert stored([summary.total]) == {"": {**mail, "running": 1, "paused": 1, "failed": 1}}
     assert summary.exact
     assert summary.total.run_p50 is None
-    assert stored(task_summary(harness.store.metrics, 60, "other").by_name) == {"report": {"running": 1}}
+    assert stored(task_summary(harness.store.part(MongoMetricsStore), 60, "other").by_name) == {
+        "report": {"running": 1}
+    }
 
 
 def test_a_backlog_hides_no_other_name_and_not_its_own_retries(mongo_harness, monkeypatch):
@@ -75,7 +78,7 @@ def test_a_backlog_hides_no_other_name_and_not_its_own_retries(mongo_harness, mo
     put(mongo_harness, "backlog", retries=1)
     for fields in ({}, {"attempts": 1}, {"state": "claimed"}, {"state": "failed"}):
         put(mongo_harness, "quiet", **fields)
-    metrics = mongo_harness.store.metrics
+    metrics = mongo_harness.store.part(MongoMetricsStore)
     summary = task_summary(metrics, 60, None)
     assert stored(summary.by_name) == {
         "a": {"waiting": 5},
@@ -92,7 +95,7 @@ def test_a_backlog_hides_no_other_name_and_not_its_own_retries(mongo_harness, mo
 
 @pytest.mark.parametrize("key", ["a.b", "$set", "a%2Eb", "x|y:z", "почта", "nul\0"])
 def test_runs_of_several_workers_are_added_under_any_name(harness, key):
-    metrics = harness.store.metrics
+    metrics = harness.store.part(MongoMetricsStore)
     series = Series(By.QUEUE, key)
     metrics.add_runs({series: runs(90, seconds=0.2)})
     metrics.add_runs({series: runs(errors=30, seconds=40)})
@@ -103,7 +106,7 @@ def test_runs_of_several_workers_are_added_under_any_name(harness, key):
 
 
 def test_runs_do_not_appear_in_the_released_activity_and_counters(harness):
-    metrics = harness.store.metrics
+    metrics = harness.store.part(MongoMetricsStore)
     metrics.add_activity(1, 0, [])
     metrics.add_runs({MAIL: runs(1)})
     assert [one.done for one in metrics.activity()] == [1]
@@ -112,7 +115,7 @@ def test_runs_do_not_appear_in_the_released_activity_and_counters(harness):
 
 @pytest.mark.parametrize("minutes", [1, 7, 60, 90, 1440])
 def test_the_chart_has_60_periods_that_add_up_to_the_total(harness, minutes):
-    metrics = harness.store.metrics
+    metrics = harness.store.part(MongoMetricsStore)
     metrics.add_runs({DEFAULT_QUEUE: runs(7, 3)})
     now = harness.now()
     (recent,) = metrics.recent_runs(now + timedelta(minutes=minutes - 1), minutes + 1).values()
@@ -159,9 +162,9 @@ def test_quantiles_are_within_12_percent_from_a_millisecond_to_a_day():
 def test_exported_labels_are_bounded_and_counters_keep_theirs(harness, monkeypatch):
     monkeypatch.setattr("outbox_core.operations.tasks.summary.MAX_SERIES", 2)
     for count, name in enumerate("abcd", start=1):
-        harness.store.metrics.add_runs({Series(By.NAME, name): runs(count)})
+        harness.store.part(MongoMetricsStore).add_runs({Series(By.NAME, name): runs(count)})
         put(harness, name, count)
-    found = task_metrics(harness.store.metrics)
+    found = task_metrics(harness.store.part(MongoMetricsStore))
     assert {series.key: one.succeeded for series, one in found.runs.items()} == {"a": 1, "b": 2, "_other": 7}
     waiting = {series.key: states["waiting"] for series, states in found.stored.items() if series.by is By.NAME}
     assert waiting == {"d": 4, "c": 3, "_other": 3}

@@ -16,12 +16,14 @@ from outbox_core.boards.api import Boards
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import InvariantError, TransientError
+from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.operations.dead_letters import whole_letter
 from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import claim, materialize, subscription
+from tests.harness.surroundings import as_observed
 from tests.simulation.play import append, cursor_of, drain_whole
 
 if TYPE_CHECKING:
@@ -55,12 +57,12 @@ def test_a_number_of_whatever_type_blocks_no_drain_and_no_new_subscription(
     append(store, runtime, "first")
     if seq in (2.0, Decimal128("2")):
         # It stands under a number that was given out, so it is an event that cannot be read.
-        store.log.allocate(1)
+        store.part(MongoEventLog).allocate(1)
     mongo_harness.put_raw("board_events", stored_event(mongo_harness, seq))
     add_subscription(store, subscription("s"))
     append(store, runtime, "last")
     drain_whole(store, runtime)
-    assert cursor_of(mongo_harness, ACME) == store.log.head().last_seq
+    assert cursor_of(mongo_harness, ACME) == store.part(MongoEventLog).head().last_seq
     assert [row["event_id"] for row in mongo_harness.raw("trigger_effects", state="pending")] == ["last"]
 
 
@@ -212,7 +214,7 @@ def test_documents_of_no_tenant_end_no_tick_of_the_others(mongo_harness: MongoHa
 def test_an_effect_with_an_error_of_bytes_that_are_no_text_is_shown(mongo_harness: MongoHarness) -> None:
     row = {"_id": "acme|e1|s", "tenant_id": "acme", "state": "failed", "updated_at": mongo_harness.now()}
     put_no_text(mongo_harness, "trigger_effects", {**row, "last_error": NO_TEXT})
-    shown = whole_letter(mongo_harness.store, "acme|e1|s")
+    shown = whole_letter(as_observed(mongo_harness.store), "acme|e1|s")
     assert shown.dead
     assert shown.letter.error == "\ufffd" * 4
 
@@ -257,7 +259,7 @@ def test_a_counter_that_somebody_set_far_ahead_fills_no_memory(mongo_harness: Mo
 def test_a_damaged_cursor_is_named_in_one_line(mongo_harness: MongoHarness) -> None:
     mongo_harness.put_raw("trigger_cursors", {"_id": ACME, "tenant_id": ACME, "seq": "far"})
     with pytest.raises(InvariantError, match="the cursor of tenant acme is damaged: seq"):
-        mongo_harness.acme.progress.load()
+        mongo_harness.acme.part(MongoDrainProgress).load()
 
 
 @pytest.mark.promise("E46")
@@ -268,7 +270,7 @@ def test_an_append_whose_id_belongs_to_another_events_document_ends_and_takes_on
     mongo_harness.put_raw("board_events", {**stored_event(mongo_harness, 1), "_id": f"{ACME}|mine"})
     with pytest.raises(TransientError, match="reports event 'mine' as a duplicate but cannot find it"):
         append(store, runtime, "mine")
-    assert store.log.head().last_seq == 1
+    assert store.part(MongoEventLog).head().last_seq == 1
 
 
 @pytest.mark.promise("E09")

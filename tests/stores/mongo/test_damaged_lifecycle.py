@@ -14,6 +14,7 @@ from outbox_core.observers.consumers import LetterState
 from outbox_core.observers.events import LifecycleEvent, UnreadableEvent
 from tests.harness.base import ACME
 from tests.harness.lifecycle import CURSORS, LEASE, LETTERS, begun, register, tell_many
+from tests.harness.surroundings import as_observed
 
 if TYPE_CHECKING:
     from tests.harness.on_mongo import MongoHarness
@@ -34,10 +35,10 @@ def put_broken_text(harness: MongoHarness, collection: str, document: dict[str, 
 def test_an_event_under_a_number_of_another_type_is_no_gap(mongo_harness: MongoHarness, number: object) -> None:
     told = tell_many(mongo_harness.acme, 3)
     mongo_harness.change(OUTBOX, f"{ACME}|{told[1].event_id}", sequence=number)
-    entries = mongo_harness.acme.stream.read_after(0, 10).entries
+    entries = as_observed(mongo_harness.acme).stream.read_after(0, 10).entries
     assert [entry.sequence for entry in entries] == [1, 2, 3]
-    assert mongo_harness.acme.stream.floor() == 1
-    assert mongo_harness.acme.stream.prune(3, -LEASE, 10) == 3
+    assert as_observed(mongo_harness.acme).stream.floor() == 1
+    assert as_observed(mongo_harness.acme).stream.prune(3, -LEASE, 10) == 3
 
 
 @pytest.mark.promise("L04")
@@ -47,7 +48,11 @@ def test_a_counter_of_another_type_is_read_as_its_number(mongo_harness: MongoHar
     tell_many(store, 3)
     mongo_harness.change("lifecycle_sequences", ACME, last_sequence=number)
     register(store)
-    assert (store.stream.head(), store.consumers.look("cache").head, store.consumers.lags()) == (3, 3, {"cache": 3})
+    assert (
+        as_observed(store).stream.head(),
+        as_observed(store).consumers.look("cache").head,
+        as_observed(store).consumers.lags(),
+    ) == (3, 3, {"cache": 3})
 
 
 @pytest.mark.promise("L10")
@@ -59,14 +64,14 @@ def test_an_event_of_broken_bytes_or_of_a_time_that_no_clock_reaches_is_unreadab
     documents = mongo_harness.raw(OUTBOX)
     put_broken_text(mongo_harness, OUTBOX, documents[1], field)
     mongo_harness.change(OUTBOX, documents[2]["_id"], deleted_at=DatetimeMS(900_000_000_000_000))
-    entries = mongo_harness.acme.stream.read_after(0, 10).entries
+    entries = as_observed(mongo_harness.acme).stream.read_after(0, 10).entries
     assert [type(entry) for entry in entries] == [LifecycleEvent, UnreadableEvent, UnreadableEvent, LifecycleEvent]
     assert [entry.sequence for entry in entries] == [1, 2, 3, 4]
 
 
 @pytest.mark.promise("L13")
 def test_a_consumer_of_broken_bytes_stops_nobody_else_and_can_be_retired(mongo_harness: MongoHarness) -> None:
-    consumers = mongo_harness.acme.consumers
+    consumers = as_observed(mongo_harness.acme).consumers
     for name in ("broken", "whole"):
         register(mongo_harness.acme, name)
     (document, _) = mongo_harness.raw(CURSORS)
@@ -85,7 +90,9 @@ def test_a_dead_letter_of_broken_bytes_hides_no_other(mongo_harness: MongoHarnes
     store = mongo_harness.acme
     taken = begun(store)
     for event in tell_many(store, 3):
-        assert store.consumers.dead_letter(taken, event, read=event.sequence - 1, attempts=10, failure_class="KeyError")
+        assert as_observed(store).consumers.dead_letter(
+            taken, event, read=event.sequence - 1, attempts=10, failure_class="KeyError"
+        )
     put_broken_text(mongo_harness, LETTERS, mongo_harness.raw(LETTERS)[1], "failure_class")
-    assert [letter.sequence for letter in store.consumers.letters(state=LetterState.UNRESOLVED)] == [1, 3]
-    assert store.consumers.retire("cache", "ann", "")
+    assert [letter.sequence for letter in as_observed(store).consumers.letters(state=LetterState.UNRESOLVED)] == [1, 3]
+    assert as_observed(store).consumers.retire("cache", "ann", "")

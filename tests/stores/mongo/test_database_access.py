@@ -12,7 +12,9 @@ from outbox_core import Outbox, TransientError
 from outbox_core.cli import outbox as cli
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.append import append_events
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.handlers import registry
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.subscriptions.bots import Bot
 from tests.harness.examples import materialize, new_event
 
@@ -25,7 +27,7 @@ def test_a_read_write_user_creates_the_schema(admin, caplog, appended_first):
         if appended_first:
             outbox.append("acme", type="order")
         outbox.ensure_schema()
-        assert not outbox.store.maintenance.pending_schema()
+        assert not outbox.store.part(MongoSchema).pending_schema()
     assert admin.outbox.board_events.index_information()["by_seq"]["unique"]
     assert caplog.text.count("collMod") == appended_first
 
@@ -92,7 +94,7 @@ def test_denied_access_is_named_and_work_waits_for_it(admin, monkeypatch):
 @pytest.mark.promise("L20")
 def test_a_missing_index_is_rebuilt_before_any_work(named_outbox, named_database):
     named_database.board_events.drop_index("by_seq")
-    assert named_outbox.store.maintenance.pending_schema() == ["log"]
+    assert named_outbox.store.part(MongoSchema).pending_schema() == ["log"]
     named_outbox.drain_tenant("acme")
     assert named_database.board_events.index_information()["by_seq"]["unique"]
 
@@ -105,7 +107,7 @@ def test_a_shard_error_inside_write_errors_is_transient(mongo_harness, code):
         for call in (
             lambda: append_events(store, mongo_harness.runtime(), [new_event("a")]),
             lambda: materialize(store, 1, now=mongo_harness.now()),
-            lambda: store.log.fill([1]),
+            lambda: store.part(MongoEventLog).fill([1]),
         ):
             with pytest.raises(TransientError, match=f"write error {code}"):
                 call()

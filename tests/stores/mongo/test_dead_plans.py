@@ -11,7 +11,9 @@ import pytest
 from outbox_core.engine.model.dead_letters import DeadFilter, LetterKind, LetterPosition
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.store import dead_pages
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
+from tests.harness.surroundings import as_observed
 from tests.stores.mongo.profiling import examined, profiled
 
 if TYPE_CHECKING:
@@ -111,9 +113,9 @@ def test_counting_reads_no_dead_letter(many: MongoHarness) -> None:
     for asked in FILTERS.values():
         calls: list[Callable[[], object]] = []
         if asked.asks_for(EFFECT) or asked.asks_for(EVENT):
-            calls.append(lambda asked=asked: many.acme.effects.dead_counts(asked))
+            calls.append(lambda asked=asked: many.acme.part(MongoAdministeredEffects).dead_counts(asked))
         if asked.asks_for(DELIVERY):
-            calls.append(lambda asked=asked: many.acme.consumers.dead_counts(asked))
+            calls.append(lambda asked=asked: as_observed(many.acme).consumers.dead_counts(asked))
         for call in calls:
             assert {one["docsExamined"] for one in examined(many, call)} == {0}, asked
 
@@ -123,7 +125,10 @@ def test_no_command_looks_through_all_dead_letters_for_few(many: MongoHarness, m
     """It would end at its time-out where there are a million, and so would each repeat."""
     monkeypatch.setattr(dead_pages, "STRETCH", 50)
     asked = DeadFilter(bot_id="b1", sub_id="s3", error_class="None")
-    for call in (lambda: many.acme.effects.dead(asked), lambda: many.acme.effects.dead_counts(asked)):
+    for call in (
+        lambda: many.acme.part(MongoAdministeredEffects).dead(asked),
+        lambda: many.acme.part(MongoAdministeredEffects).dead_counts(asked),
+    ):
         read = examined(many, call)
         assert len(read) > 10
         assert max(one["keysExamined"] for one in read) <= 2 * 50
@@ -145,7 +150,10 @@ def test_the_tenants_with_dead_letters_cost_a_key_each(many: MongoHarness) -> No
 @pytest.mark.promise("O01")
 @pytest.mark.parametrize("call", ["replay", "discard"])
 def test_settling_reads_the_effects_that_it_settles(many: MongoHarness, call: str) -> None:
-    keys = [row["_id"] for row in many.acme.effects.dead(DeadFilter(kinds=frozenset({EFFECT})), limit=100)]
+    keys = [
+        row["_id"]
+        for row in many.acme.part(MongoAdministeredEffects).dead(DeadFilter(kinds=frozenset({EFFECT})), limit=100)
+    ]
     found: list[dict[str, Any]] = []
     with profiled(many.database, found), many.acme.transactions.begin() as transaction:
         assert len(getattr(many.acme.effects, call)(transaction, keys, SAID)) == 100

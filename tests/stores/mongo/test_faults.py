@@ -18,10 +18,13 @@ from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.events.append import append_events
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import Step, drain_tenant
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import claim, ids_of, materialize, new_event, subscription
 from tests.harness.on_mongo import MongoHarness
@@ -33,8 +36,8 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.store import TenantStore
     from outbox_core.subscriptions.bots import Run
 
 LEASE = timedelta(seconds=60)
@@ -114,9 +117,9 @@ def test_no_effect_of_a_claim_that_lands_late_waits_for_its_lease(
     assert {row["state"] for row in mongo_harness.raw("trigger_effects")} == {"claimed" if lands else "pending"}
 
 
-def keep_rules(store: TenantStore) -> None:
+def keep_rules(store: Tenant) -> None:
     """Keep the rules as they are now, so that the next insert of a drain is that of its rows."""
-    store.subscriptions.remember(store.subscriptions.enabled())
+    store.part(MongoSubscriptions).remember(store.part(MongoSubscriptions).enabled())
 
 
 @pytest.mark.promise("E12", "E10")
@@ -285,7 +288,7 @@ def test_a_bot_that_ends_its_transaction_itself_is_not_done_and_says_so(
     row = mongo_harness.row(join_key(ACME, "a", "s"))
     assert row["state"] == "failed"
     assert "ended by its own body" in row["last_error"]
-    assert store.log.find(["filed"]) == {}
+    assert store.part(MongoEventLog).find(["filed"]) == {}
 
 
 @pytest.mark.promise("E02")
@@ -303,7 +306,7 @@ def test_a_body_that_aborts_its_transaction_itself_is_refused_and_leaves_no_even
 
     with pytest.raises(InvalidInputError, match="ended by its own body"):
         run_in_transaction(store, mongo_harness.runtime(), body)
-    assert store.log.find(["filed"]) == {}
+    assert store.part(MongoEventLog).find(["filed"]) == {}
     assert mongo_harness.raw("files") == []
 
 
@@ -334,7 +337,7 @@ def test_forty_transactional_effects_on_one_document_are_all_done_and_none_uses_
             for _ in range(4):
                 pool.submit(run_slice, store, runtime)
         mongo_harness.advance(timedelta(seconds=31))
-        if store.effects.next_due() is None:
+        if store.part(MongoAdministeredEffects).next_due() is None:
             break
     rows = mongo_harness.raw("trigger_effects")
     assert {row["state"] for row in rows} == {"done"}
@@ -408,7 +411,7 @@ def test_events_of_transactions_that_conflict_are_numbered_as_they_commit_and_an
     assert in_order == list(range(1, 31))
     # Every number that an undone try took is filled already: no grace is waited for.
     assert drain_whole(store, runtime).step is Step.CAUGHT_UP
-    assert cursor_of(mongo_harness, ACME) == store.log.head().last_seq
+    assert cursor_of(mongo_harness, ACME) == store.part(MongoEventLog).head().last_seq
 
 
 @pytest.mark.promise("E02")
@@ -425,19 +428,19 @@ def test_an_appended_id_that_exists_is_left_out_and_one_that_races_past_the_chec
         transaction.append_event(new_event("known"))
         transaction.append_event(new_event("raced"))
         if len(bodies) == 1:
-            found = store.log.find
+            found = store.part(MongoEventLog).find
 
             def find_then_race(event_ids: Any) -> Any:
                 answer = found(event_ids)
                 append(mongo_harness.acme, runtime, "raced")
                 return answer
 
-            object.__setattr__(transaction._store, "log", _With(store.log, find=find_then_race))
+            object.__setattr__(transaction._store, "log", _With(store.part(MongoEventLog), find=find_then_race))
         else:
             object.__setattr__(transaction._store, "log", log)
         return transaction
 
-    log = store.log
+    log = store.part(MongoEventLog)
     published = run_in_transaction(store, runtime, body).published
     assert len(bodies) == 2
     assert {event_id: seen.duplicate for event_id, seen in published.items()} == {"known": True, "raced": True}

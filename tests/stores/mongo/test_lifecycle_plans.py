@@ -10,19 +10,22 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import Limits
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import ContentionError, UnclearCommitError
 from outbox_core.observers.consumers import LetterState, Start
 from tests.harness.base import ACME
 from tests.harness.lifecycle import AUDIT, CURSORS, LEASE, LETTERS, begun, codes, lease, register, row, tell_many
 from tests.harness.on_mongo import MongoHarness
+from tests.harness.surroundings import as_observed
 from tests.stores.mongo.profiling import profiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.observers.store.protocols import ConsumerStore
-    from outbox_core.store import TenantStore
 
 OUTBOX = "lifecycle_outbox"
 MONTH = timedelta(days=30)
@@ -41,7 +44,7 @@ def crowd(harness: MongoHarness, collection: str, example: dict[str, Any], count
     )
 
 
-def crowded(harness: MongoHarness) -> TenantStore:
+def crowded(harness: MongoHarness) -> Tenant:
     """A stream of 3,000 events, 2,000 consumers of one tenant and 2,000 letters, with one of each that is ours."""
     store = harness.acme
     told = tell_many(store, 1)
@@ -52,8 +55,8 @@ def crowded(harness: MongoHarness) -> TenantStore:
     )
     harness.change("lifecycle_sequences", ACME, last_sequence=3_000)
     taken = begun(store)
-    assert store.consumers.dead_letter(taken, told[0], read=0, attempts=10, failure_class="KeyError")
-    assert store.consumers.ask_replay("cache", told[0].event_id, "ann", "")
+    assert as_observed(store).consumers.dead_letter(taken, told[0], read=0, attempts=10, failure_class="KeyError")
+    assert as_observed(store).consumers.ask_replay("cache", told[0].event_id, "ann", "")
     (consumer,) = harness.raw(CURSORS)
     idle = {**consumer, "lease_owner": "", "lease_until": None, "last_acked_sequence": 3_000}
     crowd(harness, CURSORS, idle, 2_000, consumer_id="crowd-{:06d}")
@@ -77,7 +80,7 @@ def examined(harness: MongoHarness, call: Callable[[], object]) -> list[tuple[in
 @pytest.mark.promise("L13", "L15")
 def test_each_call_examines_only_the_documents_that_it_needs(mongo_harness: MongoHarness) -> None:
     store = crowded(mongo_harness)
-    consumers, stream, audit = store.consumers, store.stream, store.audit
+    consumers, stream, audit = as_observed(store).consumers, as_observed(store).stream, store.part(MongoAuditLog)
     taken = lease(store)
     first = stream.read_after(0, 1).entries[0]
     calls: dict[str, tuple[Callable[[], object], int]] = {
@@ -106,7 +109,7 @@ def test_each_call_examines_only_the_documents_that_it_needs(mongo_harness: Mong
         "audit of a code": (lambda: audit.rows(code="lifecycle-observation:consumer-skipped", limit=10), 1),
         "audit of a subject": (lambda: audit.rows(subject="cache", limit=3), 3),
         "prune": (lambda: stream.prune(3_000, -LEASE, 100), 200),
-        "due": (lambda: mongo_harness.store.maintenance.due_consumers(["cache"], HOLD, 10), 4),
+        "due": (lambda: as_observed(mongo_harness.store).maintenance.due_consumers(["cache"], HOLD, 10), 4),
     }
     del taken
     over = {}
@@ -124,8 +127,8 @@ def test_idle_consumers_cost_the_tick_two_reads_and_a_write_however_many_there_a
     store, maintenance = counting_harness.acme, counting_harness.store.maintenance
     tell_many(store, 1)
     taken = begun(store)
-    assert store.consumers.acknowledge(taken, read=0, sequence=1)
-    assert store.consumers.release(taken, idle=True, delay=timedelta(0))
+    assert as_observed(store).consumers.acknowledge(taken, read=0, sequence=1)
+    assert as_observed(store).consumers.release(taken, idle=True, delay=timedelta(0))
     (consumer,) = counting_harness.raw(CURSORS)
     crowd(counting_harness, CURSORS, consumer, 500, consumer_id="crowd-{:06d}")
     names = [one["consumer_id"] for one in counting_harness.raw(CURSORS)]
@@ -152,12 +155,12 @@ def test_a_plain_delivery_costs_a_look_at_its_card_and_its_acknowledgement(count
     tell_many(store, 3)
     taken = begun(store)
     counts = [counting_harness.sent()]
-    store.cards.deletions(["c1"])
-    assert store.consumers.acknowledge(taken, read=0, sequence=1)
+    store.part(MongoCards).deletions(["c1"])
+    assert as_observed(store).consumers.acknowledge(taken, read=0, sequence=1)
     counts.append(counting_harness.sent())
-    page = store.stream.read_after(1, 100)
+    page = as_observed(store).stream.read_after(1, 100)
     counts.append(counting_harness.sent())
-    store.consumers.look("cache")
+    as_observed(store).consumers.look("cache")
     counts.append(counting_harness.sent())
     assert len(page.entries) == 2
     assert [after - before for before, after in pairwise(counts)] == [2, 2, 1]
@@ -167,15 +170,15 @@ def test_a_plain_delivery_costs_a_look_at_its_card_and_its_acknowledgement(count
 def test_live_cards_are_read_past_any_number_of_deleted_ones(mongo_harness: MongoHarness) -> None:
     store = mongo_harness.acme
     with store.transactions.begin() as transaction:
-        store.cards.put(Card(tenant_id=ACME, card_id="a"), transaction)
-        store.cards.put(Card(tenant_id=ACME, card_id="z"), transaction)
+        store.part(MongoCards).put(Card(tenant_id=ACME, card_id="a"), transaction)
+        store.part(MongoCards).put(Card(tenant_id=ACME, card_id="z"), transaction)
         transaction.commit()
     (example, _) = mongo_harness.raw("board_cards")
     gone = {**example, "deleted_at": mongo_harness.now()}
     crowd(mongo_harness, "board_cards", gone, 3_000, card_id="m-{:06d}")
-    seen = examined(mongo_harness, lambda: store.cards.live(limit=10))
+    seen = examined(mongo_harness, lambda: store.part(MongoCards).live(limit=10))
     assert seen == [(2, 2)]
-    assert [card.card_id for card in store.cards.live()] == ["a", "z"]
+    assert [card.card_id for card in store.part(MongoCards).live()] == ["a", "z"]
 
 
 # Answers that are lost.
@@ -191,10 +194,10 @@ def failing(harness: MongoHarness, times: int = 1, **data: Any) -> Iterator[None
         admin.command("configureFailPoint", "failCommand", mode="off")
 
 
-def _call(store: TenantStore, name: str) -> object:
+def _call(store: Tenant, name: str) -> object:
     taken = lease(store)
-    consumers = store.consumers
-    entry = store.stream.read_after(0, 1).entries[0]
+    consumers = as_observed(store).consumers
+    entry = as_observed(store).stream.read_after(0, 1).entries[0]
     match name:
         case "acknowledge":
             return consumers.acknowledge(taken, read=0, sequence=1)
@@ -220,14 +223,14 @@ def test_a_connection_that_breaks_in_a_write_leaves_it_done_once_or_rolled_back(
     store = mongo_harness.acme
     tell_many(store, 2)
     taken = begun(store)
-    assert store.consumers.release(taken, idle=False, delay=timedelta(0))
+    assert as_observed(store).consumers.release(taken, idle=False, delay=timedelta(0))
     with failing(mongo_harness, failCommands=[command], closeConnection=True):
         assert _call(store, name) is True
     found = row(store)
     assert found.cursor == (0 if name == "rest" else 1)
     audited = {"supersede": "event-superseded", "park": "consumer-poisoned", "reconciled": "consumer-reconciled"}
     assert codes(store) == ["consumer-registered", *([audited[name]] if name in audited else [])]
-    assert len(store.consumers.letters()) == (name == "park")
+    assert len(as_observed(store).consumers.letters()) == (name == "park")
 
 
 @pytest.mark.long
@@ -239,7 +242,7 @@ def test_a_commit_whose_response_stays_lost_is_found_by_the_next_call(mongo_harn
     tell_many(store, 2)
     begun(store)
     taken = lease(store)
-    entry = store.stream.read_after(0, 1).entries[0]
+    entry = as_observed(store).stream.read_after(0, 1).entries[0]
 
     def call(consumers: ConsumerStore) -> bool:
         match name:
@@ -250,14 +253,14 @@ def test_a_commit_whose_response_stays_lost_is_found_by_the_next_call(mongo_harn
             case _:
                 return consumers.reconciled(taken, head=1, why="")
 
-    hasty = MongoHarness(mongo_harness.database, Limits(op_timeout=timedelta(seconds=1))).acme.consumers
+    hasty = as_observed(MongoHarness(mongo_harness.database, Limits(op_timeout=timedelta(seconds=1))).acme).consumers
     error = {"code": 64, "errmsg": "placed by a test"}
     with (
         failing(mongo_harness, 10_000, failCommands=["commitTransaction"], writeConcernError=error),
         pytest.raises(UnclearCommitError),
     ):
         call(hasty)
-    assert call(store.consumers) is True
+    assert call(as_observed(store).consumers) is True
     assert len(codes(store)) == 2
     assert row(store).cursor == 1
 
@@ -269,13 +272,13 @@ def test_short_transactions_that_meet_another_one_are_run_again(mongo_harness: M
     taken = begun(store)
     labels = ["TransientTransactionError"]
     with failing(mongo_harness, 3, failCommands=["findAndModify"], errorCode=112, errorLabels=labels):
-        assert store.consumers.acknowledge(taken, read=0, sequence=1, superseded=["e"])
+        assert as_observed(store).consumers.acknowledge(taken, read=0, sequence=1, superseded=["e"])
     assert codes(store).count("event-superseded") == 1
     with (
         failing(mongo_harness, 10_000, failCommands=["findAndModify"], errorCode=112, errorLabels=labels),
         pytest.raises(ContentionError),
     ):
-        store.consumers.acknowledge(taken, read=1, sequence=2, superseded=["e"])
+        as_observed(store).consumers.acknowledge(taken, read=1, sequence=2, superseded=["e"])
     assert row(store).cursor == 1
 
 
@@ -286,17 +289,17 @@ def test_a_delete_that_ends_in_the_middle_leaves_a_stream_without_gaps(mongo_har
     tell_many(store, 20)
     found: list[dict[str, Any]] = []
     with profiled(mongo_harness.database, found):
-        assert store.stream.prune(9, -LEASE, 100) == 9
+        assert as_observed(store).stream.prune(9, -LEASE, 100) == 9
     (removal,) = [op for op in found if op["op"] == "remove"]
     assert removal["command"]["hint"] == {"tenant_id": 1, "sequence": 1}
     inner = removal["execStats"]["inputStage"]["inputStage"]
     assert (inner["stage"], inner["indexName"], inner["direction"]) == ("IXSCAN", "by_sequence", "forward")
-    assert [entry.sequence for entry in store.stream.read_after(9, 100).entries] == list(range(10, 21))
+    assert [entry.sequence for entry in as_observed(store).stream.read_after(9, 100).entries] == list(range(10, 21))
 
 
 @pytest.mark.promise("L05")
 def test_a_registration_whose_commit_was_lost_is_found_by_the_next_one(mongo_harness: MongoHarness) -> None:
     with failing(mongo_harness, failCommands=["commitTransaction"], closeConnection=True):
         first = register(mongo_harness.acme)
-    assert mongo_harness.acme.consumers.register("cache", Start.LATEST, "bob") == first
+    assert as_observed(mongo_harness.acme).consumers.register("cache", Start.LATEST, "bob") == first
     assert codes(mongo_harness.acme) == ["consumer-registered"]

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.engine.model.states import State
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.listing import list_effects
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.stores.mongo.profiling import examined
 
@@ -68,7 +70,7 @@ def many(mongo_harness: MongoHarness) -> MongoHarness:
 @pytest.mark.promise("O02")
 @pytest.mark.parametrize("state", list(State))
 def test_a_page_of_a_state_reads_what_it_shows(many: MongoHarness, state: State) -> None:
-    effects = many.acme.effects
+    effects = many.acme.part(MongoAdministeredEffects)
     after = ""
     for _ in range(5):
         page = effects.page(state, after=after, limit=30)
@@ -92,10 +94,10 @@ def test_the_list_of_all_effects_reads_a_few_events_and_their_effects(many: Mong
 
 @pytest.mark.promise("O02")
 def test_counting_reads_no_effect(many: MongoHarness) -> None:
-    read = examined(many, many.acme.effects.counts)
+    read = examined(many, many.acme.part(MongoAdministeredEffects).counts)
     assert [one["docsExamined"] for one in read] == [0] * len(State)
     assert sum(one["keysExamined"] for one in read) <= (EACH + 1) * len(State)
-    assert many.acme.effects.counts() == {
+    assert many.acme.part(MongoAdministeredEffects).counts() == {
         **dict.fromkeys(("pending", "blocked", "claimed", "paused", "failed"), EACH),
         "done:delivered": EACH // 2,
         "done:card_gone": EACH // 2,
@@ -105,17 +107,17 @@ def test_counting_reads_no_effect(many: MongoHarness) -> None:
 @pytest.mark.promise("O02")
 def test_a_history_and_a_cards_events_read_what_they_return(many: MongoHarness) -> None:
     ids = [f"e{number:06d}" for number in range(0, 2_000, 10)]
-    read = examined(many, lambda: many.acme.effects.history_of(ids))
+    read = examined(many, lambda: many.acme.part(MongoAdministeredEffects).history_of(ids))
     assert sum(one["docsExamined"] for one in read if one["ns"].endswith("trigger_effects")) == 200
-    read = examined(many, lambda: many.acme.log.of_card("c7", before=1_900, limit=20))
+    read = examined(many, lambda: many.acme.part(MongoEventLog).of_card("c7", before=1_900, limit=20))
     assert [(one["docsExamined"], one["keysExamined"]) for one in read] == [(20, 20)]
-    read = examined(many, lambda: many.acme.log.read_before(1_500, 20))
+    read = examined(many, lambda: many.acme.part(MongoEventLog).read_before(1_500, 20))
     assert [(one["docsExamined"], one["keysExamined"]) for one in read] == [(20, 20)]
 
 
 def test_a_damaged_document_of_one_test_does_not_change_the_plans_of_the_next(mongo_harness, harness_databases):
     mongo_harness.put_raw("board_events", {"_id": "x", "tenant_id": ACME, "seq": [1, 2]})
     with pytest.raises(AssertionError, match="IXSCAN"):
-        examined(mongo_harness, lambda: mongo_harness.acme.log.read_before(9, 9))
+        examined(mongo_harness, lambda: mongo_harness.acme.part(MongoEventLog).read_before(9, 9))
     harness_databases.empty()
-    assert examined(mongo_harness, lambda: mongo_harness.acme.log.read_before(9, 9))
+    assert examined(mongo_harness, lambda: mongo_harness.acme.part(MongoEventLog).read_before(9, 9))

@@ -12,23 +12,26 @@ import pytest
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.store.base import EffectCollections
+from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.observers.consumers import Start
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.pausing import pause_work, resume_work, sweep_lifted
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import claim, materialize, new_effect, said, subscription
 from tests.harness.faults import Death
+from tests.harness.surroundings import as_observed
 from tests.simulation.play import append
 from tests.stores.mongo.profiling import examined, profiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.events.store.pauses import MongoPauses
-    from outbox_core.store import TenantStore
+    from outbox_core.engine.store.store import Tenant
     from tests.harness.on_mongo import MongoHarness
 
 pytestmark = pytest.mark.promise("O09")
@@ -64,7 +67,7 @@ def cost(read: Sequence[dict[str, Any]]) -> tuple[int, int]:
 
 
 def test_tenants_with_paused_effects_are_found_with_one_index_key_each(crowded: MongoHarness) -> None:
-    pauses = crowded.store.pauses
+    pauses = crowded.store.part(MongoPauses)
     assert len(pauses.holding("", 100)) == TENANTS
     found: list[dict[str, Any]] = []
     with profiled(crowded.database, found):
@@ -79,7 +82,7 @@ def test_tenants_with_paused_effects_are_found_with_one_index_key_each(crowded: 
 
 def test_resumable_subscriptions_are_found_without_reading_any_effects(crowded: MongoHarness) -> None:
     """A bot is paused everywhere still, and another is not any more: of that one alone the rows are looked at."""
-    pauses, tenants = crowded.store.pauses, crowded.store.pauses.holding("", 100)
+    pauses, tenants = crowded.store.part(MongoPauses), crowded.store.part(MongoPauses).holding("", 100)
     rules = [
         {"_id": f"{tenant}|s{number}", "tenant_id": tenant, "sub_id": f"s{number}", "bot_id": f"b{number}"}
         for tenant in tenants
@@ -121,7 +124,7 @@ def test_pausing_and_resuming_a_bot_reads_its_own_subscriptions(mongo_harness: M
     rules = [{"_id": f"acme|s{n}", "tenant_id": ACME, "sub_id": f"s{n}", "bot_id": f"b{n % 50}"} for n in range(500)]
     mongo_harness.database["trigger_subscriptions"].insert_many(rules)
     scope = Scope(PauseKind.BOT, ACME, "b7")
-    for call in (mongo_harness.store.pauses.pause, mongo_harness.store.pauses.resume):
+    for call in (mongo_harness.store.part(MongoPauses).pause, mongo_harness.store.part(MongoPauses).resume):
         _keys, documents = cost(examined(mongo_harness, lambda call=call: call(scope, said())))
         # Ten rules, twice where a bot's pause looks for those that were made meanwhile, and a few documents of its own.
         assert documents <= 2 * 10 + 10
@@ -130,7 +133,7 @@ def test_pausing_and_resuming_a_bot_reads_its_own_subscriptions(mongo_harness: M
 def test_listing_pauses_reads_nothing_that_is_not_paused(mongo_harness: MongoHarness) -> None:
     crowd = [{"_id": f"{ACME}|c{n}", "tenant_id": ACME, "consumer_id": f"c{n}", "paused_at": None} for n in range(200)]
     mongo_harness.database["lifecycle_consumer_cursors"].insert_many(crowd)
-    mongo_harness.acme.consumers.register("cache", Start.BEGINNING, "test")
+    as_observed(mongo_harness.acme).consumers.register("cache", Start.BEGINNING, "test")
     scope = Scope(PauseKind.CONSUMER, ACME, "cache")
     for one in (TENANT, BOT, scope):
         pause_work(mongo_harness.store, mongo_harness.runtime(), one, said())
@@ -162,7 +165,7 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_last(countin
     # The tick, three looks for due work, what was lifted, and the idle limiters.
     assert sweep() == 6
     for scope in (TENANT, BOT, Scope(PauseKind.SUBSCRIPTION, ACME, "s")):
-        harness.store.pauses.pause(scope, said())
+        harness.store.part(MongoPauses).pause(scope, said())
     assert sweep() == 6
 
 
@@ -174,7 +177,7 @@ def test_the_backlog_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     add_subscription(harness.acme, subscription("s"))
     runtime = harness.runtime()
     materialize(harness.acme, events, now=harness.now(), first=1_000)
-    harness.store.pauses.pause(TENANT, said())
+    harness.store.part(MongoPauses).pause(TENANT, said())
     append(harness.acme, runtime, *(f"e{number}" for number in range(events)))
     assert spent(harness, lambda: drain_tenant(harness.acme, runtime)) == 1
     assert spent(harness, lambda: run_slice(harness.acme, runtime)) == 1
@@ -186,11 +189,11 @@ def test_the_backlog_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 3
     # An idle sweep (6), the default queue (1, or 2 with a backlog) and named queues (1).
     assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == sweep_commands
-    assert harness.acme.effects.counts() == {"pending": events}
+    assert harness.acme.part(MongoAdministeredEffects).counts() == {"pending": events}
 
 
-def paused_rules(store: TenantStore) -> dict[str, bool]:
-    return {rule.sub_id: rule.paused for rule in store.subscriptions.all()}
+def paused_rules(store: Tenant) -> dict[str, bool]:
+    return {rule.sub_id: rule.paused for rule in store.part(MongoSubscriptions).all()}
 
 
 @pytest.mark.parametrize("looks_first", [True, False])
@@ -201,12 +204,12 @@ def test_a_subscription_that_is_made_while_its_bots_pause_is_written_is_paused_w
     from outbox_core.events.store import pauses as module  # noqa: PLC0415 - the module is what is patched
 
     store, other = mongo_harness.acme, mongo_harness.other_process().tenant(ACME)
-    store.subscriptions.add(subscription("old"))
+    store.part(MongoSubscriptions).add(subscription("old"))
     written = module.write_pause
     added = threading.Event()
 
     def add() -> None:
-        other.subscriptions.add(subscription("new"))
+        other.part(MongoSubscriptions).add(subscription("new"))
         added.set()
 
     def then_add(*args: Any) -> None:
@@ -234,17 +237,17 @@ def test_a_subscription_created_during_a_pause_is_always_marked_as_paused(
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch, scope: Scope
 ) -> None:
     """Whoever makes it dies as soon as it is stored."""
-    store, pauses = mongo_harness.acme, mongo_harness.store.pauses
-    store.subscriptions.add(subscription("s"))
+    store, pauses = mongo_harness.acme, mongo_harness.store.part(MongoPauses)
+    store.part(MongoSubscriptions).add(subscription("s"))
     pauses.pause(scope, said())
-    store.subscriptions.remove("s")
+    store.part(MongoSubscriptions).remove("s")
 
     def dies(_rule: Subscription) -> None:
         raise Death
 
     monkeypatch.setattr(pauses, "mark", dies)
     with pytest.raises(Death):
-        store.subscriptions.add(subscription("s"))
+        store.part(MongoSubscriptions).add(subscription("s"))
     assert paused_rules(store) == {"s": True}
 
 
@@ -270,7 +273,7 @@ def test_a_sweep_after_a_bots_resumption_asks_no_tenant_that_waits_for_another(c
     runtime, now, other = harness.runtime(), harness.now(), Scope(PauseKind.BOT, "", "another")
     rules = [{"_id": f"{one}|s", "tenant_id": one, "sub_id": "s", "bot_id": "another"} for one in tenants]
     harness.database["trigger_subscriptions"].insert_many(rules)
-    harness.store.pauses.pause(other, said())
+    harness.store.part(MongoPauses).pause(other, said())
     rows = [{**rule, "_id": f"{rule['tenant_id']}|e|s", "state": "paused", "not_before": now} for rule in rules]
     harness.database["trigger_effects"].insert_many(rows)
     for call in (pause_work, resume_work):
@@ -279,7 +282,7 @@ def test_a_sweep_after_a_bots_resumption_asks_no_tenant_that_waits_for_another(c
     assert spent(harness, lambda: sweep_lifted(harness.store, runtime)) == 5
     harness.advance(runtime.limits.repair_tick)
     assert spent(harness, lambda: repair_undrained(harness.store, runtime)) <= 20
-    harness.store.pauses.resume(other, said())
+    harness.store.part(MongoPauses).resume(other, said())
     # Each sweep goes on where rows are left, for as long as a slice lasts.
     assert sum(iter(lambda: sweep_lifted(harness.store, runtime), 0)) == len(tenants)
 
@@ -287,10 +290,10 @@ def test_a_sweep_after_a_bots_resumption_asks_no_tenant_that_waits_for_another(c
 def test_a_mark_that_comes_late_does_not_outlive_the_pause(mongo_harness: MongoHarness) -> None:
     """Whoever made a rule has seen the pause, and marks the rule only when it is lifted."""
     store = mongo_harness.acme
-    store.subscriptions.add(subscription("s"))
+    store.part(MongoSubscriptions).add(subscription("s"))
     pauses: MongoPauses = mongo_harness.store.pauses
     pauses.pause(BOT, said())
-    rule = store.subscriptions.get(["s"])["s"]
+    rule = store.part(MongoSubscriptions).get(["s"])["s"]
     assert isinstance(rule, Subscription)
     pauses.resume(BOT, said())
     assert pauses._mark_late(BOT, rule) is False
@@ -302,7 +305,7 @@ def test_pauses_and_resumptions_of_many_at_once_leave_subscriptions_as_the_list_
 ) -> None:
     store = mongo_harness.acme
     scopes = [BOT, Scope(PauseKind.BOT, ACME, "bot"), Scope(PauseKind.SUBSCRIPTION, ACME, "s0")]
-    store.subscriptions.add(subscription("s0"))
+    store.part(MongoSubscriptions).add(subscription("s0"))
     # Between two tries of a transaction another one's must be able to end.
     mongo_harness.local_clock.sleeps_really = True
     failures: list[BaseException] = []
@@ -320,7 +323,7 @@ def test_pauses_and_resumptions_of_many_at_once_leave_subscriptions_as_the_list_
         try:
             mine = mongo_harness.other_process().tenant(ACME)
             for number in range(1, 9):
-                mine.subscriptions.add(subscription(f"s{number}"))
+                mine.part(MongoSubscriptions).add(subscription(f"s{number}"))
         except BaseException as error:  # noqa: BLE001 - raised below, in the test's own thread
             failures.append(error)
 
@@ -333,7 +336,7 @@ def test_pauses_and_resumptions_of_many_at_once_leave_subscriptions_as_the_list_
     assert failures == []
     assert mongo_harness.store.pauses.all() == []
     assert not any(paused_rules(store).values())
-    mongo_harness.store.pauses.pause(BOT, said())
+    mongo_harness.store.part(MongoPauses).pause(BOT, said())
     assert all(paused_rules(store).values())
 
 
@@ -354,9 +357,9 @@ def test_a_tenant_that_is_drained_all_the_time_is_paused(mongo_harness: MongoHar
         thread.start()
     try:
         for _ in range(5):
-            assert mongo_harness.store.pauses.pause(TENANT, said())
+            assert mongo_harness.store.part(MongoPauses).pause(TENANT, said())
             reports += [drain_tenant(store, runtime), run_slice(store, runtime)]
-            assert mongo_harness.store.pauses.resume(TENANT, said())
+            assert mongo_harness.store.part(MongoPauses).resume(TENANT, said())
     finally:
         over.set()
         for thread in threads:

@@ -13,8 +13,12 @@ from outbox_core.engine.model.effect import NewTask, Reservation
 from outbox_core.engine.model.flow import OrderingKey
 from outbox_core.engine.store.transitions_codec import DUE, MALFORMED
 from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.subscriptions.store.group import MongoGroup
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, ids_of, materialize, settle_claim, subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole
@@ -146,18 +150,18 @@ def test_no_use_case_reads_a_whole_collection(mongo_harness: MongoHarness) -> No
         add_subscription(store, subscription("s"))
         append(store, runtime, "a", "b")
         append(store, runtime, "a")
-        store.log.allocate(1)
+        store.part(MongoEventLog).allocate(1)
         drain_whole_after_the_grace(mongo_harness)
         run_whole(store, runtime)
         mongo_harness.hints.sent.clear()
         dispatch_drains(mongo_harness.store, runtime)
         dispatch_slices(mongo_harness.store, runtime)
         repair_undrained(mongo_harness.store, runtime)
-        assert store.effects.counts() == {"done:delivered": 2}
-        assert len(store.effects.list(state="done")) == 2
-        assert store.effects.next_due() is None
-        assert store.subscriptions.set_enabled("s", enabled=False)
-        assert store.subscriptions.remove("s")
+        assert store.part(MongoAdministeredEffects).counts() == {"done:delivered": 2}
+        assert len(store.part(MongoAdministeredEffects).list(state="done")) == 2
+        assert store.part(MongoAdministeredEffects).next_due() is None
+        assert store.part(MongoSubscriptions).set_enabled("s", enabled=False)
+        assert store.part(MongoSubscriptions).remove("s")
     finally:
         admin.command("setParameter", 1, notablescan=False)
 
@@ -177,7 +181,7 @@ def test_an_effect_that_is_due_after_the_last_year_is_swept_and_is_dead_lettered
     """Nothing else of its tenant is due, so only the sweep can bring a claim to it."""
     (effect_id,) = materialize(mongo_harness.acme, 1, now=mongo_harness.now())
     mongo_harness.change("trigger_effects", effect_id, not_before=DatetimeMS(900_000_000_000_000))
-    assert mongo_harness.acme.effects.next_due() is None
+    assert mongo_harness.acme.part(MongoAdministeredEffects).next_due() is None
     assert mongo_harness.store.maintenance.due_tenants() == [ACME]
     run_whole(mongo_harness.acme, mongo_harness.runtime())
     assert mongo_harness.row(effect_id)["state"] == "failed"
@@ -190,7 +194,7 @@ def test_a_shared_read_does_not_scan_a_tenants_history(mongo_harness):
     mongo_harness.put_raw("trigger_cursors", {"_id": "acme", "tenant_id": "acme", "seq": 500})
     database.command("profile", 2)
     try:
-        read = mongo_harness.store.group(["acme"]).read(5)
+        read = mongo_harness.store.group(["acme"]).part(MongoGroup).read(5)
     finally:
         database.command("profile", 0)
     (command,) = database.get_collection("system.profile", read_concern=ReadConcern()).find(

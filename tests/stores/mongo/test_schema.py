@@ -11,6 +11,7 @@ import pytest
 from pymongo.errors import WriteError
 
 from outbox_core.boards.model import Board, Card
+from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.chunks import Chunk
 from outbox_core.engine.model.effect import NewTask, Unique
@@ -20,16 +21,23 @@ from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.telemetry.meters import Raised
 from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.chords import CHECK
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.store.model import JOURNAL_ITEMS
+from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.events.store.schedules import MongoSchedules
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.schema import steps as schema
 from outbox_core.schema.steps import STEPS, apply_steps, pending_steps
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.tasks.output.model import End, Page, Position
+from outbox_core.tasks.output.store.pages import MongoOutput
+from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.store.tag_indexes import TAG_INDEXES
 from tests.engine.world import use_limiter
 from tests.harness.examples import said, subscription
 from tests.harness.lifecycle import begun, tell_many
+from tests.harness.surroundings import as_observed
 from tests.harness.workers import report
 from tests.simulation.play import append, drain_whole, run_whole
 
@@ -235,10 +243,10 @@ def test_using_every_feature_creates_no_schema_object_outside_the_steps(mongo_ha
     store, runtime = mongo_harness.acme, mongo_harness.runtime({"bot": lambda _run: {"ran": True}})
     add_subscription(store, subscription())
     append(store, runtime, "e1", "e2")
-    store.log.fill(store.log.allocate(JOURNAL_ITEMS).seqs)
+    store.part(MongoEventLog).fill(store.part(MongoEventLog).allocate(JOURNAL_ITEMS).seqs)
     with store.transactions.begin() as transaction:
-        store.cards.put(Card(tenant_id="acme", card_id="c"), transaction)
-        store.boards.put(Board(tenant_id="acme", board_id="b"), transaction)
+        store.part(MongoCards).put(Card(tenant_id="acme", card_id="c"), transaction)
+        store.part(MongoBoards).put(Board(tenant_id="acme", board_id="b"), transaction)
         transaction.commit()
     drain_whole(store, runtime)
     append(store, runtime, "e3")
@@ -248,12 +256,12 @@ def test_using_every_feature_creates_no_schema_object_outside_the_steps(mongo_ha
         tick(mongo_harness.store, runtime)
     mongo_harness.advance(timedelta(minutes=1))
     (told,) = tell_many(store, 1)
-    assert store.consumers.dead_letter(begun(store), told, read=0, attempts=10, failure_class="KeyError")
-    mongo_harness.store.pauses.pause(Scope(PauseKind.TENANT, "acme"), said())
+    assert as_observed(store).consumers.dead_letter(begun(store), told, read=0, attempts=10, failure_class="KeyError")
+    mongo_harness.store.part(MongoPauses).pause(Scope(PauseKind.TENANT, "acme"), said())
     mongo_harness.store.maintenance.remember_revoked(["*|#task|t"])
-    mongo_harness.store.metrics.add_activity(1, 0, [])
+    mongo_harness.store.part(MongoMetricsStore).add_activity(1, 0, [])
     use_limiter(mongo_harness.store, "bot")
-    mongo_harness.store.schedules.add({"_id": "acme|s", "tenant_id": "acme"})
+    mongo_harness.store.part(MongoSchedules).add({"_id": "acme|s", "tenant_id": "acme"})
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="t", bot_id="task", message="{}", key=OrderingKey("k"))])
     store.effects.store_chunks([Chunk("acme|c", "{}")])
     started = ChordStarted("c", "{}", ["t"])
@@ -262,11 +270,11 @@ def test_using_every_feature_creates_no_schema_object_outside_the_steps(mongo_ha
         unique = NewTask(tenant_id="acme", task_id="u", bot_id="task", message="{}", unique=Unique(key="k"))
         store.effects.enqueue([unique], transaction)
         transaction.commit()
-    mongo_harness.store.results.put("key", "{}", None)
-    mongo_harness.store.output.insert([Page(Position("acme|#task|t|0", 1), End(2), "t", "run", [])])
+    mongo_harness.store.part(MongoResults).put("key", "{}", None)
+    mongo_harness.store.part(MongoOutput).insert([Page(Position("acme|#task|t|0", 1), End(2), "t", "run", [])])
     mongo_harness.store.workers.record(report())
-    mongo_harness.store.metrics.add({("settled", "done"): 1.0})
-    mongo_harness.store.metrics.raised([Raised(alarm="dead_event", subject="acme", text="it broke")])
+    mongo_harness.store.part(MongoMetricsStore).add({("settled", "done"): 1.0})
+    mongo_harness.store.part(MongoMetricsStore).raised([Raised(alarm="dead_event", subject="acme", text="it broke")])
     written = {name for name in described(mongo_harness.database) if mongo_harness.raw(name)}
     assert written == {each.name for step in STEPS for each in step.collections} | {RECORD}
     assert unregistered(mongo_harness.database) == set()

@@ -13,7 +13,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.mongo.locks import can_update
 from outbox_core.engine.mongo.sessions import transaction_options
-from outbox_core.engine.store.store import MongoStore
+from outbox_core.engine.store.store import Store
 from tests.harness.surroundings import CountingEntropy, MovableClock
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def test_a_transaction_commits_to_a_majority_and_reads_one_snapshot_of_the_prima
     """It takes nothing from its database's handle: what it is not told, it has from the client, and so from the URL."""
     database = connect(f"{mongo_server.url}&{WEAKER}", database_name, Limits())
     try:
-        store = MongoStore(database, Limits(), MovableClock(), CountingEntropy()).tenant("acme")
+        store = Store(database, Limits(), MovableClock(), CountingEntropy()).tenant("acme")
         with store.transactions.begin() as transaction:
             options = transaction_options(transaction.session)
     finally:
@@ -57,6 +57,6 @@ def test_a_transaction_finds_the_applications_uuids(mongo_server, mongo_harness,
     with MongoClient(mongo_server.url, uuidRepresentation=stored_as) as application:
         application[name].orders.insert_one(order)
     database = connect(mongo_server.url + option, name, Limits())
-    store = MongoStore(database, Limits(), MovableClock(), CountingEntropy()).tenant("acme")
+    store = Store(database, Limits(), MovableClock(), CountingEntropy()).tenant("acme")
     with database.client, store.transactions.begin() as transaction:
         assert transaction.database.client[name].orders.find_one(order, session=transaction.session) == order

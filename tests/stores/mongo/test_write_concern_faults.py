@@ -18,9 +18,10 @@ import pytest
 from pymongo import MongoClient, common
 
 from outbox_core.boards.model import Card
+from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import Limits
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.engine.store.store import MongoStore
+from outbox_core.engine.store.store import Store
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
 from outbox_core.events.transaction import run_in_transaction
@@ -28,6 +29,7 @@ from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.cluster.failpoints import NETWORK_ERROR, Placed, failing, refused, write_concern_error
 from tests.cluster.proxy import Cut, Proxy, ProxyThread, Side
 from tests.cluster.striker import Sent, Striker, listened
@@ -106,7 +108,7 @@ class Play:
     def __init__(self, bench: Bench) -> None:
         self.harness = MongoHarness(bench.databases.empty())
         # What the product sends goes by the faults, what the test does goes past them.
-        store = MongoStore(bench.through, self.harness.limits, self.harness.clock, self.harness.entropy)
+        store = Store(bench.through, self.harness.limits, self.harness.clock, self.harness.entropy)
         self.harness.store = store
         self.executions: list[Execution] = []
         self.acknowledged: list[str] = []
@@ -150,7 +152,9 @@ class Play:
             store, subscription("once", bot_id="plain", sources=("board",), labels=("go",), consume_labels=("go",))
         )
         with store.transactions.begin() as transaction:
-            store.cards.put(Card(tenant_id=ACME, card_id="c1", labels=("go", "keep"), version=0), transaction)
+            store.part(MongoCards).put(
+                Card(tenant_id=ACME, card_id="c1", labels=("go", "keep"), version=0), transaction
+            )
             transaction.commit()
 
     def again(self, call: Callable[[], object]) -> None:
@@ -201,7 +205,7 @@ class Play:
                 counter["undrained"] is False
                 and report is not None
                 and not report.more
-                and self.store.effects.next_due() is None
+                and self.store.part(MongoAdministeredEffects).next_due() is None
             ):
                 return
             self.harness.advance(timedelta(seconds=36))
@@ -230,7 +234,7 @@ class Play:
         )
         figures = judge(database_reader(self.harness.database, ACME), evidence).require()
         assert figures.events == 10
-        assert self.store.cards.get("c1").labels == ("keep",)
+        assert self.store.part(MongoCards).get("c1").labels == ("keep",)
         return figures.attempts
 
 

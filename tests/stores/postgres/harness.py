@@ -8,9 +8,10 @@ import pytest
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
+from outbox_core.engine.store.audit import MongoAuditLog
+from outbox_core.engine.store.audit_codec import AuditRecord
 from outbox_core.observers.events import event_type
 from outbox_core.observers.postgres.stream import APPEND, event_of
-from outbox_core.store import AuditRecord
 from tests.harness.base import Harness
 from tests.harness.on_mongo import MovableClock
 
@@ -48,7 +49,7 @@ class PostgresHarness(Harness):
 
         store.stream.append = append
         ports = {name: getattr(store, name) for name in store.__slots__}
-        return SimpleNamespace(**ports, audit=SimpleNamespace(rows=audit_rows))
+        return SimpleNamespace(**ports, part={MongoAuditLog: SimpleNamespace(rows=audit_rows)}.get)
 
     def _store_with(self, _clock):
         return self.store

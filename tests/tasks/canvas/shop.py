@@ -4,6 +4,7 @@ from celery import Celery, Task
 from celery.app.trace import build_tracer
 
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.tasks.deployment import published
 
 OPERATOR = {"by": "ann", "why": "test"}
@@ -63,5 +64,5 @@ class Shop:
         return f"default|#task|{task_id}"
 
     def unfinished(self):
-        counts = self.app.outbox.tenant("default").effects.counts()
+        counts = self.app.outbox.tenant("default").part(MongoAdministeredEffects).counts()
         return {state: count for state, count in counts.items() if not state.startswith("done")}

@@ -10,6 +10,7 @@ from kombu.transport import memory
 
 from outbox_core import DurableTask, InvalidInputError
 from outbox_core.settings import Settings
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.testing import OutboxTest
 from tests.harness.apps import installed
 from tests.tasks.flows import Flows
@@ -62,7 +63,9 @@ def test_it_is_published_once(shop, canvas, name, tenant):
     shop.work(tenant)
     assert shop.broadcasts == [(name, ["prices"])]
     assert set(shop.ran("value")) == {1}
-    assert all(state.startswith("done") for state in shop.app.outbox.tenant(tenant).effects.counts())
+    assert all(
+        state.startswith("done") for state in shop.app.outbox.tenant(tenant).part(MongoAdministeredEffects).counts()
+    )
 
 
 @pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")  # For the decorator's queue.

@@ -4,6 +4,7 @@ import pytest
 
 from outbox_core import AccessDeniedError, RetryLater, TransientError
 from outbox_core.errors import WriteConflictError
+from outbox_core.tasks.output.store.pages import MongoOutput
 from tests.tasks.output.reading import OPERATOR, shown, values
 from tests.tasks.output.writing import app  # noqa: F401 - pytest uses it
 
@@ -102,7 +103,7 @@ def test_tasks_that_never_write_read_nothing_when_they_are_retried_or_resumed(ap
             raise self.retry()
 
     reads = []
-    monkeypatch.setattr(app.outbox.store.output, "parts", reads.append)
+    monkeypatch.setattr(app.outbox.store.part(MongoOutput), "parts", reads.append)
     result = silent.delay()
     kit.run_to_the_end()
     assert (result.state, reads) == ("SUCCESS", [])
@@ -114,7 +115,7 @@ def test_a_role_that_cannot_read_output_runs_a_task_that_writes_none(app, kit, s
         raise AccessDeniedError("not authorized")
 
     denied = []
-    monkeypatch.setattr(app.outbox.store.output, "parts", deny)
+    monkeypatch.setattr(app.outbox.store.part(MongoOutput), "parts", deny)
     result = say.delay()
     app.outbox.store.database["trigger_effects"].update_many({}, {"$set": {"interrupted": True}})
     kit.run_to_the_end()
@@ -132,7 +133,7 @@ def test_a_lasting_failure_to_read_the_parts_raises_an_alarm(app, kit, say, monk
     raised = []
     monkeypatch.setattr("outbox_core.tasks.output.writing.LASTING_FAILURE_S", lasting_s)
     monkeypatch.setattr(app.outbox.runtime.meters, "alarm", lambda alarm, subject, _: raised.append((alarm, subject)))
-    monkeypatch.setattr(app.outbox.store.output, "parts", parts)
+    monkeypatch.setattr(app.outbox.store.part(MongoOutput), "parts", parts)
     result = say.delay()
     app.outbox.store.database["trigger_effects"].update_many({}, {"$set": {"interrupted": True}})
     kit.run_to_the_end()

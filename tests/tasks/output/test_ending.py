@@ -5,6 +5,7 @@ from celery import group
 
 from outbox_core.tasks.output.api import _cursor
 from outbox_core.tasks.output.polling import read_batches
+from outbox_core.tasks.output.store.pages import MongoOutput
 from tests.tasks.output.reading import OPERATOR, values
 
 pytestmark = pytest.mark.promise("T35")
@@ -55,7 +56,7 @@ def test_reading_does_not_wait_for_called_tasks_that_will_never_run(app, flows, 
 
 def test_only_stopped_calls_cost_more_commands_and_they_share_them(app, flows, call, say):
     def commands(results):
-        with app.outbox.store.output.reading() as reads:
+        with app.outbox.store.part(MongoOutput).reading() as reads:
             batches = read_batches(reads, [_cursor(result.app.outbox, result.id, 0, None) for result in results])
         assert all(batch.has_ended for batch in batches.values())
         return reads.commands

@@ -6,6 +6,8 @@ import time
 import pytest
 
 from outbox_core import AccessDeniedError, TransientError
+from outbox_core.schema.steps import MongoSchema
+from outbox_core.tasks.output.store.pages import MongoOutput
 from tests.tasks.output.reading import pages, shown, values
 from tests.tasks.output.writing import claimed, write
 from tests.waiting import wait_until
@@ -15,7 +17,7 @@ pytestmark = pytest.mark.promise("T35")
 
 def intercept(app, monkeypatch, insert):
     """Replace the store's insert by a function that also gets the original."""
-    store = app.outbox.store.output
+    store = app.outbox.store.part(MongoOutput)
     original = store.insert
     monkeypatch.setattr(store, "insert", lambda given: insert(original, given))
 
@@ -157,8 +159,8 @@ def test_output_works_before_its_schema_step(app, work, say):
     pages(app).drop()
     result = say.delay("early")
     work()
-    assert app.outbox.store.output.sweep(10) == 0
-    app.outbox.store.maintenance.ensure_schema()
+    assert app.outbox.store.part(MongoOutput).sweep(10) == 0
+    app.outbox.store.part(MongoSchema).ensure_schema()
     assert "check" in pages(app).index_information()
     assert values(app, result) == ["early"]
 

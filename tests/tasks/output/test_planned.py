@@ -8,7 +8,7 @@ from celery import Task, chain, chord, group
 from outbox_core import EffectNotFoundError
 from outbox_core.tasks.output import api
 from outbox_core.tasks.output.polling import read_batches
-from outbox_core.tasks.output.store.pages import MongoOutputReads
+from outbox_core.tasks.output.store.pages import MongoOutput, MongoOutputReads
 from tests.tasks.output.reading import OPERATOR, values
 from tests.waiting import wait_until
 
@@ -104,7 +104,7 @@ def test_only_durable_tasks_of_the_tenant_are_awaited(app, kit, say):
 
 def test_a_round_takes_four_commands_for_any_number_of_canvases(app, say):
     results = [canvas(say.si(), say.si()).delay() for canvas in CANVASES.values() for _ in range(3)]
-    with app.outbox.store.output.reading() as reads:
+    with app.outbox.store.part(MongoOutput).reading() as reads:
         batches = read_batches(reads, [api._cursor(result.app.outbox, result.id, 0, None) for result in results])
     assert reads.commands == 4
     assert [batch.has_ended for batch in batches.values()] == [False] * len(results)

@@ -9,8 +9,9 @@ import pytest
 from outbox_core import AccessDeniedError, EffectNotFoundError, TransientError
 from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.tasks.output import api
-from outbox_core.tasks.output.polling import read_batches
-from outbox_core.tasks.output.store.pages import MongoOutputReads
+from outbox_core.tasks.output.polling import OutputPoller, read_batches
+from outbox_core.tasks.output.store.pages import MongoOutput, MongoOutputReads
+from outbox_core.tasks.store.results import MongoResults
 from tests.tasks.output.reading import values
 from tests.waiting import wait_until
 
@@ -57,7 +58,7 @@ def test_a_round_takes_three_commands_for_any_number_of_streams_and_offsets(app,
     results = [say.delay(1, 2, 3) for _ in range(30)]
     work()
     cursors = [api._cursor(result.app.outbox, result.id, after, None) for result in results for after in range(4)]
-    with app.outbox.store.output.reading() as reads:
+    with app.outbox.store.part(MongoOutput).reading() as reads:
         batches = read_batches(reads, cursors)
     assert reads.commands == 3
     assert all(batch.has_ended and batch.pages[-1].end.offset == 4 for batch in batches.values())
@@ -73,7 +74,7 @@ def test_a_long_stream_is_read_in_bounded_batches(app, work, count, length):
     result = flood.delay()
     work()
     cursor = api._cursor(result.app.outbox, result.id, 0, None)
-    batch = app.outbox.store.output_poller.submit(cursor).result()
+    batch = app.outbox.store.part(OutputPoller).submit(cursor).result()
     assert not batch.has_ended
     assert batch.pages[-1].end.size < 1_500_000
     assert [number for number, _ in values(app, result, after=7)] == list(range(7, count))
@@ -156,7 +157,7 @@ def test_an_unknown_id_is_awaited_for_a_while_and_for_as_long_as_the_relay_has_i
 def test_the_id_of_a_merged_call_reads_the_task_that_runs_for_it(app, work, say):
     result = say.delay("shared")
     work()
-    app.outbox.store.results.put(receipt_key("merged"), f"default|#task|{result.id}", None)
+    app.outbox.store.part(MongoResults).put(receipt_key("merged"), f"default|#task|{result.id}", None)
     assert values(app, app.AsyncResult("merged")) == ["shared"]
     with pytest.raises(EffectNotFoundError):
         app.outbox.output_page("merged", tenant="other")

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import EffectNotFoundError
+from outbox_core.operations.erasing.store.mongo import MongoTenantData
 from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.tasks.output.store.pages import CHECK_GAP
 from tests.tasks.output.reading import OPERATOR, pages, values
@@ -59,7 +60,7 @@ def test_erasing_a_tenant_deletes_its_output(app, flows, say):
     for tenant in ("acme", "acme2"):
         say.apply_async([tenant], tenant=tenant)
         flows.work(tenant)
-    list(app.outbox.tenant("acme").tenant_data.delete_records())
+    list(app.outbox.tenant("acme").part(MongoTenantData).delete_records())
     assert pages(app).distinct("tenant_id", {}) == ["acme2"]
 
 

@@ -13,6 +13,8 @@ from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from outbox_core import Batch, ConfigurationError, DurableTask, EffectNotFoundError, InvalidInputError, OutputPage
 from outbox_core.engine.run.running import time_limits
 from outbox_core.errors import AccessDeniedError, RetryLater, WriteConflictError
+from outbox_core.tasks.output.flushing import Flusher
+from outbox_core.tasks.output.store.pages import MongoOutput
 from outbox_core.testing import OutboxTest
 from tests.tasks.output.reading import OPERATOR, pages, shown, values
 from tests.tasks.output.writing import app  # noqa: F401 - pytest uses it
@@ -304,7 +306,7 @@ def test_a_run_whose_items_were_refused_fails_instead_of_waiting(app, kit, say, 
         self.step.run("say", self.output.write, "question")
         getattr(self.step, wait)("answer", say.si("more") if wait == "call" else "1h")
 
-    monkeypatch.setattr(app.outbox.store.output, "insert", deny)
+    monkeypatch.setattr(app.outbox.store.part(MongoOutput), "insert", deny)
     result = ask.delay()
     kit.drain_and_run_all()
     assert result.state == "FAILURE"
@@ -331,7 +333,7 @@ def test_a_run_whose_items_were_refused_fails_instead_of_running_again(app, kit,
         if len(runs) == 1:
             raise self.retry() if ending == "retry" else RetryLater(1)
 
-    monkeypatch.setattr(app.outbox.store.output, "insert", deny)
+    monkeypatch.setattr(app.outbox.store.part(MongoOutput), "insert", deny)
     result = ask.delay()
     kit.run_to_the_end()
     assert (result.state, len(runs)) == ("FAILURE", 1)
@@ -340,7 +342,7 @@ def test_a_run_whose_items_were_refused_fails_instead_of_running_again(app, kit,
 
 @pytest.mark.parametrize("interruption", [None, SoftTimeLimitExceeded()])
 def test_a_task_that_has_returned_waits_for_its_items_beyond_its_soft_limit(app, kit, say, monkeypatch, interruption):
-    flusher = app.outbox.store.output_flusher
+    flusher = app.outbox.store.part(Flusher)
     original = flusher.flush
     limits = []
 
@@ -361,7 +363,7 @@ def test_a_task_whose_items_were_refused_fails_its_chord(app, kit, say, monkeypa
     def deny(_pages):
         raise AccessDeniedError("not authorized")
 
-    monkeypatch.setattr(app.outbox.store.output, "insert", deny)
+    monkeypatch.setattr(app.outbox.store.part(MongoOutput), "insert", deny)
     result = chord([say.si("lost"), say.si()], say.si()).delay()
     kit.drain_and_run_all()
     assert result.state == "FAILURE"
@@ -373,7 +375,9 @@ def test_a_task_whose_items_were_refused_fails_instead_of_being_ignored(app, kit
         self.output.write("question")
         raise Ignore
 
-    monkeypatch.setattr(app.outbox.store.output, "insert", Mock(side_effect=AccessDeniedError("not authorized")))
+    monkeypatch.setattr(
+        app.outbox.store.part(MongoOutput), "insert", Mock(side_effect=AccessDeniedError("not authorized"))
+    )
     result = ask.delay()
     kit.drain_and_run_all()
     assert result.state == "FAILURE"
@@ -389,7 +393,9 @@ def test_refused_items_of_a_handler_raise_an_alarm(app, kit, monkeypatch):
 
     alarm = Mock()
     monkeypatch.setattr(type(app.outbox.runtime.meters), "alarm", alarm)
-    monkeypatch.setattr(app.outbox.store.output, "insert", Mock(side_effect=AccessDeniedError("not authorized")))
+    monkeypatch.setattr(
+        app.outbox.store.part(MongoOutput), "insert", Mock(side_effect=AccessDeniedError("not authorized"))
+    )
     result = leave.delay()
     kit.drain_and_run_all()
     assert result.state == "SUCCESS"

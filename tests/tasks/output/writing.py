@@ -4,6 +4,7 @@ import pytest
 
 from outbox_core.engine.store.effects_codec import decode_effect
 from outbox_core.tasks.output.buffers import Buffer
+from outbox_core.tasks.output.flushing import Flusher
 from outbox_core.tasks.output.model import Entry
 from tests.tasks.kit_apps import installed_app
 
@@ -18,7 +19,7 @@ def claimed(app, result, tenant="default"):
 
 
 def write(app, buffer, number, *, waits=True):
-    flusher = app.outbox.store.output_flusher
+    flusher = app.outbox.store.part(Flusher)
     flusher.add(buffer, Entry(str(number).encode(), "", "part", is_first=False))
     if waits:
         flusher.flush(buffer)

@@ -8,6 +8,8 @@ from celery import Task, chain, group
 from pymongo import AsyncMongoClient, MongoClient, WriteConcern
 
 from outbox_core import InvalidInputError, ScheduleNotFoundError
+from outbox_core.engine.store.audit import MongoAuditLog
+from outbox_core.events.store.schedules import MongoSchedules
 from outbox_core.operations.metrics.prometheus import families
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.periodic.store import MongoTaskSchedules
@@ -243,7 +245,7 @@ def test_async_code_can_change_schedules_in_its_transaction(app, report, mongo_s
 def test_of_two_workers_that_read_one_revision_only_one_stores_a_call(app, report, stored, monkeypatch):
     app.outbox.schedule_task("r", report.s(1), every="1h")
     make_due(stored)
-    read = list(app.outbox.store.task_schedules.due("", (), datetime.now(UTC), 1, ()))
+    read = list(app.outbox.store.part(MongoTaskSchedules).due("", (), datetime.now(UTC), 1, ()))
     app.outbox.schedule_task("r", report.s(2), every="1h")
     assert firing(app).fire(HOUR).schedules == 1
     monkeypatch.setattr(MongoTaskSchedules, "due", lambda *_: read)
@@ -324,7 +326,7 @@ def test_an_operator_pauses_runs_and_resumes(app, kit, report, runs, cli):
     for text in ("at the start of every hour (UTC)", 'password="***"', "run by an operator; succeeded", task_id):
         assert text in shown
     assert "2030-01-01 04:00" in cli("schedules").replace("T", " ")
-    codes = {row.code for row in app.outbox.tenant("acme").audit.rows(subject="r")}
+    codes = {row.code for row in app.outbox.tenant("acme").part(MongoAuditLog).rows(subject="r")}
     assert codes == {"schedule:paused", "schedule:resumed", "schedule:run"}
     cli("schedules", "remove", "r")
     with pytest.raises(ScheduleNotFoundError):
@@ -379,8 +381,8 @@ def test_schedules_that_are_not_due_cost_an_idle_worker_nothing(app, report, sto
         database.command("profile", 2)
         app.outbox.finder.polling.poll([""], timedelta(seconds=1), timedelta(0), "app")
         firing(app).fire_all()
-        app.outbox.store.schedules.due(100)
-        app.outbox.store.task_schedules.page("#entry|app|", "", 10)
+        app.outbox.store.part(MongoSchedules).due(100)
+        app.outbox.store.part(MongoTaskSchedules).page("#entry|app|", "", 10)
         database.command("profile", 0)
         # The client also reads the server's clock from time to time.
         read = {"$in": [f"{database.name}.{name}" for name in ("schedules", "trigger_effects")]}

@@ -18,6 +18,7 @@ from outbox_core.engine.run.event_loop import task_loop
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.operations.listing import list_effects
 from outbox_core.subscriptions.bots import Bot
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.telemetry.otel import OtelSpans
 from outbox_core.testing import OutboxTest
 
@@ -107,7 +108,7 @@ def test_a_subscription_enqueues_a_task_on_its_queue(app, kit):
     launch, task = kit.run_to_the_end()
     kit.assert_delivered("mail")
     assert app.AsyncResult(launch.result["task_id"]).get(1) == "receipt 7"
-    assert kit.outbox.tenant(kit.tenant).effects.get(task.effect_id)["queue"] == "slow"
+    assert kit.outbox.tenant(kit.tenant).part(MongoAdministeredEffects).get(task.effect_id)["queue"] == "slow"
     assert kit.outbox.audit(kit.tenant).proven
 
 
@@ -118,7 +119,7 @@ def test_pausing_one_task_leaves_the_others(app, outbox, echo, work, tenant):
     outbox.pause_bot("echo", tenant=tenant, **OPERATOR)
     paused, other = [echo.delay() for _ in range(300)], app.task(name="other")(lambda: 1).delay()
     work()
-    assert (other.state, outbox.tenant("default").effects.counts()["paused"]) == ("SUCCESS", 300)
+    assert (other.state, outbox.tenant("default").part(MongoAdministeredEffects).counts()["paused"]) == ("SUCCESS", 300)
     cursor = list_effects(outbox.tenant("default"), state="paused", limit=299).next_after
     assert len(list_effects(outbox.tenant("default"), state="paused", after=cursor).rows) == 1
     assert (
@@ -187,7 +188,7 @@ def test_revoking_drops_a_waiting_task_and_the_retry_of_a_running_one(app, outbo
     results[0].revoke()
     work()
     assert [result.state for result in results] == ["REVOKED"] * 2
-    assert outbox.tenant("default").effects.counts() == {"done:revoked": 2}
+    assert outbox.tenant("default").part(MongoAdministeredEffects).counts() == {"done:revoked": 2}
 
 
 @pytest.mark.usefixtures("outbox")
@@ -247,7 +248,7 @@ def test_chains_and_groups_can_be_called_repeatedly(kit, echo):
 def test_a_later_step_of_a_chain_can_be_revoked(kit, outbox, echo):
     (echo.s() | echo.s() | echo.s()).delay().parent.revoke()
     assert [one.bot_id for one in kit.run_to_the_end() if one.delivered] == ["echo", "outbox.end_canvas"]
-    assert outbox.tenant("default").effects.counts() == {"done:delivered": 2, "done:revoked": 1}
+    assert outbox.tenant("default").part(MongoAdministeredEffects).counts() == {"done:delivered": 2, "done:revoked": 1}
 
 
 def test_a_retry_that_does_not_raise_holds_back_the_chain(app, kit, echo):
@@ -365,7 +366,7 @@ def test_calling_and_revoking_work_while_the_broker_is_down(app, outbox, echo, w
         app.conf.task_send_sent_event = True
         echo.delay().revoke()
     work()
-    assert outbox.tenant("default").effects.counts() == {"done:delivered": 1, "done:revoked": 1}
+    assert outbox.tenant("default").part(MongoAdministeredEffects).counts() == {"done:delivered": 1, "done:revoked": 1}
     assert "task-sent event was dropped" in caplog.text
     assert "the cancellation is stored" in caplog.text
 

@@ -6,6 +6,7 @@ import pytest
 from celery import Task, chord
 
 from outbox_core.engine.model.operator_request import operator_request
+from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.telemetry.meters import Alarm, Target, TargetKind
 from outbox_core.operations.erasing.tenant import TenantErasure
 from outbox_core.tasks.sql.relay import Relay
@@ -91,7 +92,7 @@ def test_erased_tasks_keep_their_ids_and_cannot_be_retried(site):
     assert {task.task_id for task in site.outbox.find_tasks(tenant="acme")} == ids
     assert "0 tasks retried" in site.cli("tasks", "retry", "--tenant", "acme", *YES)
     assert "(erased)" in site.cli("tasks", "show", min(ids))
-    assert [one.code for one in site.outbox.tenant("acme").audit.rows()] == ["tasks:erased"]
+    assert [one.code for one in site.outbox.tenant("acme").part(MongoAuditLog).rows()] == ["tasks:erased"]
 
 
 def test_unfinished_work_is_refused(site, connection):

@@ -10,8 +10,11 @@ from celery import chord, group
 
 from outbox_core import Batch, InvalidInputError
 from outbox_core.engine.model.effect import LAUNCH, NewEffect
+from outbox_core.engine.store.audit import MongoAuditLog
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.erasing import postgres
 from outbox_core.operations.events import erasing
+from outbox_core.operations.events.store.search import MongoEventSearch
 from tests.tasks.sql.erasing import WHO, YES
 from tests.tasks.sql.erasing_events import ERASED, KEPT, refuse, site  # noqa: F401 - pytest uses them
 
@@ -72,7 +75,7 @@ def test_no_copy_remains_and_other_events_are_unchanged(site, kind):
     site.work()
     assert site.holding(ERASED) == {}
     site.cli("audit", "--tenant", "default")
-    assert [(record.code, record.why) for record in site.outbox.tenant("default").audit.rows()] == [
+    assert [(record.code, record.why) for record in site.outbox.tenant("default").part(MongoAuditLog).rows()] == [
         ("events:erased", "test")
     ]
     assert all(event.started for event in site.outbox.find_events())
@@ -209,7 +212,7 @@ def test_erasure_reads_only_the_work_of_its_events(site):
     database = site.outbox.store.database
     database.command("profile", 2)
     try:
-        work = erasing._work_of(site.outbox.store.events, "default", ["erased"])
+        work = erasing._work_of(site.outbox.store.part(MongoEventSearch), "default", ["erased"])
     finally:
         database.command("profile", 0)
     examined = [read.get("keysExamined", 0) + read.get("docsExamined", 0) for read in database["system.profile"].find()]
@@ -221,7 +224,7 @@ def test_erasure_reads_only_the_work_of_its_events(site):
 def test_a_launch_that_is_stored_after_the_erasure_does_not_run_and_can_be_erased(site):
     site.publish(ERASED, event_id="e")
     site.work()
-    attributes = site.outbox.tenant("default").log.get(["e"])["e"].attributes
+    attributes = site.outbox.tenant("default").part(MongoEventLog).get(["e"])["e"].attributes
     site.erase()
     SUBSCRIBERS["returns"](site)
     late = NewEffect(tenant_id="default", seq=1, event_id="e", kind=LAUNCH, attributes=attributes, sub_id="subscriber")

@@ -4,6 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.tasks.sql.relay import store_rows
 from tests.events.publishing import log_of
 from tests.tasks.sql.async_sessions import KINDS, run
@@ -20,12 +21,12 @@ def test_an_event_keeps_its_fields_and_is_stored_once_if_it_is_relayed_twice(app
             outbox.publish("undone")
         outbox.publish("kept", data, **fields)
     outbox.publish("kept", data, tenant="direct", **fields)
-    direct = outbox.tenant("direct").log.get(["e"])["e"]
+    direct = outbox.tenant("direct").part(MongoEventLog).get(["e"])["e"]
     with outbox.postgres.calls.taken(10) as rows:
         for _ in range(2):
             store_rows(outbox.store, outbox.runtime, rows)
     assert not flows.relay.move()
-    (relayed,) = outbox.tenant("default").log.read_after(0, 10)
+    (relayed,) = outbox.tenant("default").part(MongoEventLog).read_after(0, 10)
     assert (relayed.attributes, relayed.data, relayed.occurred_at) == (direct.attributes, data, direct.occurred_at)
 
 

@@ -9,6 +9,7 @@ import pytest
 from pymongo import MongoClient, WriteConcern
 
 from outbox_core import Event, Match, Outbox
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.settings import Settings
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
@@ -54,7 +55,7 @@ def await_events(outbox, processes, subjects):
         return [one.seen(tenant) for one in processes for tenant in TENANTS]
 
     wait_until(lambda: all(len(own) >= len(subjects) for own in seen()), 90)
-    logs = [outbox.tenant(tenant).log.read_after(0, 1_000) for tenant in TENANTS]
+    logs = [outbox.tenant(tenant).part(MongoEventLog).read_after(0, 1_000) for tenant in TENANTS]
     stored = [[one.attributes.subject for one in log if isinstance(one, Event)] for log in logs]
     assert list(map(sorted, stored)) == [sorted(subjects)] * len(TENANTS)
     assert seen() == stored * len(processes)

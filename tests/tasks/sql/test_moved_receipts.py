@@ -7,11 +7,13 @@ import pytest
 from outbox_core import Match, OutboxWarning, RetryLater
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations import handover as handing_over
 from outbox_core.operations.handover import Handovers
 from outbox_core.subscriptions.backfill import give_events
 from outbox_core.subscriptions.moving import has_started
 from outbox_core.subscriptions.retiring import Handover
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.testing import OutboxTest
 
 pytestmark = [pytest.mark.promise("E54", "E74"), pytest.mark.long]
@@ -45,7 +47,7 @@ class Shop:
         outbox = self.kit.outbox
         for name in set(names) - set(self.app.tasks):
             self.subscribe(name)
-        successors = [one for one in outbox.tenant("test").subscriptions.enabled() if one.sub_id in names]
+        successors = [one for one in outbox.tenant("test").part(MongoSubscriptions).enabled() if one.sub_id in names]
         assert len(successors) == len(names)
         handover = Handover(sub_id=former, token="", successors=successors, cancels=cancels, is_task_gone=True)
         return Handovers(outbox.store, outbox.runtime).carry_out(handover)
@@ -149,8 +151,8 @@ def test_a_call_that_starts_after_an_interrupted_handover_keeps_its_receipts(sho
 def backfill(shop, name):
     shop.subscribe(name)
     tenant = shop.kit.outbox.tenant("test")
-    (subscription,) = [one for one in tenant.subscriptions.enabled() if one.sub_id == name]
-    assert give_events(tenant, shop.kit.outbox.runtime, subscription, tenant.log.read_after(0, 1)) == 1
+    (subscription,) = [one for one in tenant.part(MongoSubscriptions).enabled() if one.sub_id == name]
+    assert give_events(tenant, shop.kit.outbox.runtime, subscription, tenant.part(MongoEventLog).read_after(0, 1)) == 1
 
 
 def test_a_started_call_stays_if_its_successor_has_the_event_without_its_receipts(shop):

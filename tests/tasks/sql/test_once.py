@@ -17,6 +17,7 @@ from outbox_core import Batch, install
 from outbox_core.common.ids import task_key
 from outbox_core.engine.model.repeats import RECEIPTS_OF
 from outbox_core.errors import AccessDeniedError, ConfigurationError, ContentionError, InvalidInputError, RetryLater
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.testing import OutboxTest
 from tests.tasks.sql import async_sessions
 from tests.tasks.sql.ledger import BOOK
@@ -197,7 +198,7 @@ def test_a_backfill_keeps_a_dropped_calls_receipts_but_not_a_repeated_ones(app, 
         app.outbox.subscribe("acme", "payments", subscriber)
         app.outbox.publish("order", tenant="acme")
         kit.drain_and_run_all()
-        app.outbox.tenant("acme").subscriptions.remove("payments")
+        app.outbox.tenant("acme").part(MongoSubscriptions).remove("payments")
         kit.run_to_the_end()
         app.outbox.subscribe("acme", "payments", subscriber)
         for again in (False, True):

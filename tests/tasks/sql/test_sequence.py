@@ -8,6 +8,7 @@ import pytest
 from celery import Celery
 
 from outbox_core import DurableTask, InvalidInputError, OutboxWarning, StepTimeoutError, install
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.settings import Settings
 from outbox_core.tasks.sql.rows import texts_about
 from tests.acceptance.stack import refusing_port
@@ -95,13 +96,13 @@ def cut_off(flows):
 
 def test_relay_not_checked_passes_while_postgres_answers(flows):
     flows.app.outbox.publish("order.paid", event_id="paid")
-    assert list(flows.app.outbox.tenant("default").log.find(["paid"])) == ["paid"]
+    assert list(flows.app.outbox.tenant("default").part(MongoEventLog).find(["paid"])) == ["paid"]
 
 
 def test_relay_not_checked_fires_without_postgres_and_the_event_is_stored(flows):
     with cut_off(flows) as other, pytest.warns(OutboxWarning, match="relay-not-checked"):
         other.app.outbox.publish("order.paid", event_id="paid")
-    assert list(flows.app.outbox.tenant("default").log.find(["paid"])) == ["paid"]
+    assert list(flows.app.outbox.tenant("default").part(MongoEventLog).find(["paid"])) == ["paid"]
 
 
 def test_a_call_in_an_outage_waits_for_the_relay_and_keeps_its_place(flows, connection):

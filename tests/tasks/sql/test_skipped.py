@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.tasks.sql import relay
 from outbox_core.tasks.sql.relay import Relay
 from tests.tasks.sql.relaying import committed, listener
@@ -77,9 +78,9 @@ def test_an_event_delays_only_its_tenants_later_events(flows, connection, mongo_
             outbox.publish("placed", tenant=tenant, event_id=event_id)
     with locked(mongo_harness, lambda session: outbox.append("a", type="placed", event_id="held", session=session)):
         flows.work()
-        assert (list(outbox.tenant("b").log.find(["other"])), waiting_rows(flows)) == (["other"], 2)
+        assert (list(outbox.tenant("b").part(MongoEventLog).find(["other"])), waiting_rows(flows)) == (["other"], 2)
     work_until_relayed(flows)
-    numbers = outbox.tenant("a").log.find(["held", "later"])
+    numbers = outbox.tenant("a").part(MongoEventLog).find(["held", "later"])
     assert numbers["held"] < numbers["later"]
 
 

@@ -9,6 +9,7 @@ from functools import partial
 
 from outbox_core import EffectNotFoundError, InvalidInputError
 from outbox_core.errors import RunCancelledError
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.tasks.steps.interpreter import signature_of
 from tests.tasks.steps.programs import nodes_of
 from tests.tasks.steps.small_pages import pages_for
@@ -198,7 +199,7 @@ class KitDriver(Driver):
     def settle(self):
         while True:
             self.work()
-            due = self.outbox.tenant(self.tenant).effects.next_due()
+            due = self.outbox.tenant(self.tenant).part(MongoAdministeredEffects).next_due()
             if due is None or due > self.kit.now + timedelta(days=1):
                 return
             is_limited = due <= self.kit.now and self.program.get("limited")

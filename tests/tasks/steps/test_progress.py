@@ -7,6 +7,7 @@ import pytest
 from celery import group
 
 from outbox_core import DurableTask, EffectNotFoundError, InvalidInputError
+from outbox_core.operations.retention.store.events import MongoRetention
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T12")
@@ -234,5 +235,5 @@ def test_an_erasure_removes_it(service, release):
     if release == "0.7.0":
         service.edit({"$set": {"progress": '"Ann\'s report"'}})
         assert read(service)[1] is None
-        service.outbox.store.maintenance.retention.remove_erased_progress()
+        service.outbox.store.part(MongoRetention).remove_erased_progress()
     assert "progress" not in service.row.document

@@ -150,8 +150,8 @@ def test_the_id_of_a_signal_for_wait_for_outlasts_the_receipts_of_a_page(kit_ser
 
 
 def test_wait_for_goes_past_the_limit_on_unread_signals(service, monkeypatch):
-    for module in ("table", "delivering"):
-        monkeypatch.setattr(f"outbox_core.workflows.{module}.MAX_SIGNALS", 3)
+    for module in ("workflows.table", "tasks.signals.delivering"):
+        monkeypatch.setattr(f"outbox_core.{module}.MAX_SIGNALS", 3)
     service.start(lambda step: [step.wait_for("add") for _ in range(9)])
     send(service, range(3))
     assert [step.get("taken") for step in document(service)["steps"].values()] == [None] * 4

@@ -15,6 +15,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.engine.store.announcing import Announcing, Inserted
 from outbox_core.engine.workflows.steps import MAX_SIGNALS
 from outbox_core.engine.workflows.store.steps_mongo import StepWrites
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.testing import OutboxTest
 from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
@@ -227,8 +228,8 @@ def test_the_task_id_is_enough_unless_several_tenants_have_it(flows):
     outbox.signal("order-17", "item", tenant="globex")
     for tenant in ("acme", "globex"):
         flows.work(tenant)
-    assert outbox.tenant("acme").effects.counts() == {"done:delivered": 1, "pending": 1}
-    assert outbox.tenant("globex").effects.counts() == {"done:delivered": 1}
+    assert outbox.tenant("acme").part(MongoAdministeredEffects).counts() == {"done:delivered": 1, "pending": 1}
+    assert outbox.tenant("globex").part(MongoAdministeredEffects).counts() == {"done:delivered": 1}
 
 
 def test_a_revoked_task_refuses_a_new_signal_before_a_worker_has_ended_it(flows):

@@ -6,6 +6,7 @@ from datetime import timedelta
 
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.tasks.states import task_state
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.tasks.steps.driver import OPERATOR, KitDriver
 from tests.tasks.steps.interpreter import signature_of
 from tests.tasks.undo.programs import ORDERING_KEY, STOPS
@@ -73,7 +74,7 @@ class UndoDriver(KitDriver):
         end = self.kit.now + _LONGEST_WAIT
         while True:
             self.work()
-            due = self.outbox.tenant(self.tenant).effects.next_due()
+            due = self.outbox.tenant(self.tenant).part(MongoAdministeredEffects).next_due()
             if due is None or due > end:
                 break
             self.kit.advance(max(due - self.kit.now, _TICK))

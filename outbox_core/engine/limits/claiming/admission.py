@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 WHOLE_QUEUE = ""
 """Given to `is_closed` instead of a tenant's id, it asks whether the queue is closed to every tenant."""
@@ -78,7 +78,7 @@ class Admission:
     skip the tenant until their next poll.
     """
 
-    def __init__(self, store: EngineStore, runtime: EngineRuntime, queue: str) -> None:
+    def __init__(self, store: Store, runtime: EngineRuntime, queue: str) -> None:
         self.store = store
         self._runtime = runtime
         self._rules = rules = Rules(runtime, queue)
@@ -90,7 +90,7 @@ class Admission:
         self.queue = rules.planned_queue
 
     @classmethod
-    def of(cls, store: EngineStore, runtime: EngineRuntime, queue: str) -> Self | None:
+    def of(cls, store: Store, runtime: EngineRuntime, queue: str) -> Self | None:
         """Return an admission for a stored queue, or None if no limit currently applies to it."""
         limited = runtime.limits.tenant_slots or queue_quotas(runtime, queue) or StoredQueue.parse(queue).is_parked
         return cls(store, runtime, queue) if limited else None

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.turns import QueueLimit
     from outbox_core.engine.model.effect import Claim
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -56,7 +56,7 @@ class Admitted:
 class ClaimAttempt:
     """One claim for some tenants. Unless its scope is GIVEN_TENANTS, one tenant stands for all of them."""
 
-    def __init__(self, store: EngineStore, runtime: EngineRuntime, reading: Reading, tenant_ids: Sequence[str]) -> None:
+    def __init__(self, store: Store, runtime: EngineRuntime, reading: Reading, tenant_ids: Sequence[str]) -> None:
         self._store = store
         self._runtime = runtime
         self._reading = reading

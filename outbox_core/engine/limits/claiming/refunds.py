@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.effects import MongoEffectStore
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 _PAGES = (20, 200, 200, 200, 200, 200)
 """The sizes of the pages of waiting calls that are read after one has expired, while most of each page has too."""
@@ -56,7 +56,7 @@ def announce_finished(
         hints.permit_freed(tenant_id, queue)
 
 
-def refund(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job]) -> None:
+def refund(store: Store, runtime: EngineRuntime, jobs: Sequence[Job]) -> None:
     """Refund the permits of jobs that never began. A failure only delays other calls, and is not retried."""
     groups: dict[object, list[Job]] = {}
     for job in jobs:
@@ -66,7 +66,7 @@ def refund(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job]) -> N
             _refund_claim(store, runtime, group)
 
 
-def _refund_claim(store: EngineStore, runtime: EngineRuntime, jobs: Sequence[Job]) -> None:
+def _refund_claim(store: Store, runtime: EngineRuntime, jobs: Sequence[Job]) -> None:
     first = jobs[0]
     effect = first.effect
     unused = []
@@ -113,7 +113,7 @@ def _has_expired(job: Job) -> bool:
     return job.effect.call is not None and drop_reason(job.effect, job.now()) is DropReason.EXPIRED
 
 
-def _exempt_expired(store: EngineStore, runtime: EngineRuntime, queue: StoredQueue, tenant_id: str) -> None:
+def _exempt_expired(store: Store, runtime: EngineRuntime, queue: StoredQueue, tenant_id: str) -> None:
     """Move expired calls out of the limit's queue, as a revocation does. Ordinary claims then drop them in batches."""
     effects = store.tenant(tenant_id).effects
     now = store.maintenance.estimated_now()

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from outbox_core.engine.runtime import EngineRuntime
-    from outbox_core.engine.store.handles import EngineStore
+    from outbox_core.engine.store.store import Store
 
 _log = logging.getLogger("outbox.dispatcher")
 
 
-def sweep_limits(store: EngineStore, runtime: EngineRuntime, queues: Iterable[str]) -> None:
+def sweep_limits(store: Store, runtime: EngineRuntime, queues: Iterable[str]) -> None:
     """Work for about SLICE_TIME. `queues` are the stored queues with due effects. May raise TransientError."""
     for queue in map(StoredQueue.parse, queues):
         if queue.is_parked:
@@ -33,7 +33,7 @@ def sweep_limits(store: EngineStore, runtime: EngineRuntime, queues: Iterable[st
             _log.warning("%s: %s", text, error)
 
 
-def _free_stranded(store: EngineStore, runtime: EngineRuntime, queue: str) -> None:
+def _free_stranded(store: Store, runtime: EngineRuntime, queue: str) -> None:
     """Free the parked calls that no line would wake, as after a restore or a change by release 0.6.0."""
     if not StoredQueue.parse(queue).key:  # Release 0.6.0 has revoked them, and removed only their queue's key.
         store.lines.unpark(queue)

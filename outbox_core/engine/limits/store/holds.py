@@ -12,7 +12,7 @@ from outbox_core.errors import ConfigurationError, TransientError
 
 if TYPE_CHECKING:
     from outbox_core.engine.limits.quotas import Quota
-    from outbox_core.engine.store.handles import EngineTenant
+    from outbox_core.engine.store.store import Tenant
 
 HoldTime: TypeAlias = timedelta | datetime | float | str | bytes | None
 
@@ -25,7 +25,7 @@ MAX_HOLD = timedelta(days=31)
 _log = logging.getLogger("outbox.run")
 
 
-def hold_limit(store: EngineTenant, quota: Quota, by: str, until: HoldTime, now: datetime, *, digest: str = "") -> None:
+def hold_limit(store: Tenant, quota: Quota, by: str, until: HoldTime, now: datetime, *, digest: str = "") -> None:
     """Stop all starts under a limit, as it applies to the store's tenant and a key. A hold is never shortened.
 
     A failed write is only logged, because the caller must still reach its retry. The next call that the remote service
@@ -34,7 +34,7 @@ def hold_limit(store: EngineTenant, quota: Quota, by: str, until: HoldTime, now:
     hold_for(store, quota, by, hold_length(quota.name, until, now), digest)
 
 
-def hold_for(store: EngineTenant, quota: Quota, by: str, length: timedelta, digest: str = "") -> None:
+def hold_for(store: Tenant, quota: Quota, by: str, length: timedelta, digest: str = "") -> None:
     """Like `hold_limit`, for a length that has been checked."""
     if length <= timedelta(0):
         return

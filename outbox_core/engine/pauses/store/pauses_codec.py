@@ -23,6 +23,8 @@ IS_OVER = {"$and": [{"$eq": [{"$type": "$until"}, "date"]}, {"$lte": ["$until", 
 SUBSCRIPTION_KINDS = (PauseKind.SUBSCRIPTION, PauseKind.BOT)
 """The kinds of pause that are also marked in the documents of subscriptions."""
 
+CURSORS = "lifecycle_consumer_cursors"
+
 
 class PauseDocument(StoredDocument):
     """The stored form of a pause."""

@@ -8,6 +8,7 @@ from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.pauses.store.pauses_codec import (
+    CURSORS,
     PAUSES,
     active_pauses,
     scopes_for_tenant,
@@ -15,7 +16,7 @@ from outbox_core.engine.pauses.store.pauses_codec import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
     from pymongo.database import Database
 
@@ -30,22 +31,20 @@ ACTIVE: dict[str, Any] = {"lifted_at": None}
 
 
 class MongoPauseReads:
-    """The MongoDB implementation of `PauseReads`."""
+    """The reader of all tenants' active pauses. The engine only obeys pauses; operators set and lift them."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
         self._pauses = self._database[PAUSES]
 
     def all(self) -> Sequence[Pause]:
-        """Return the active pauses, and skip malformed documents."""
+        """Return the active pauses, including consumers', by kind, tenant and name. Malformed ones are skipped."""
+        paused = {"paused_at": {"$type": "date"}, "retired_at": None}
+        wanted = {"tenant_id": 1, "consumer_id": 1, "paused_at": 1}
         with translated():
             documents = list(self._pauses.find(ACTIVE).hint("_id_").batch_size(_BATCH))
-            consumers = self._paused_consumers()
+            consumers = list(self._database[CURSORS].find(paused, wanted, hint="paused").batch_size(_BATCH))
         return active_pauses(documents, consumers)
-
-    def _paused_consumers(self) -> Sequence[Mapping[str, Any]]:
-        """Return the documents of the paused consumers. The engine alone has none."""
-        return ()
 
     def of_tenant(self, tenant_id: str) -> frozenset[Scope]:
         """Return the active pauses that apply to a tenant's events and effects."""

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import StepEntry
-    from outbox_core.engine.store.handles import EngineTenant
+    from outbox_core.engine.store.store import Tenant
 
 
 def done_after_error(task: StoredEffect, forgotten: Collection[int] = ()) -> DoneAfter:
@@ -62,7 +62,7 @@ def _last_handlers(steps: Sequence[StepEntry]) -> Sequence[StepEntry]:
     return () if start and steps[start - 1].has_error else steps[start:]
 
 
-def failed_calls(store: EngineTenant, caller: StoredEffect) -> Iterator[StoredEffect]:
+def failed_calls(store: Tenant, caller: StoredEffect) -> Iterator[StoredEffect]:
     """Yield the failed tasks that run again if their caller is retried, and those that they have called in turn."""
     seen = {caller.task_id}
     ids = _restarted_by(caller) - seen

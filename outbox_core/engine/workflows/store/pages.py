@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.handles import EngineTenant
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.engine.workflows.steps import PageRange, Workflow
 
     ReadChunks = Callable[[Sequence[str]], Mapping[str, str]]
@@ -116,7 +116,7 @@ def with_pages(read: ReadChunks, workflow: Workflow) -> Workflow:
     return replace(workflow, steps=dict(sorted((_in_ranges(pages, ranges) | workflow.steps).items())))
 
 
-def with_paged_steps(tenant: EngineTenant, task: StoredEffect) -> StoredEffect:
+def with_paged_steps(tenant: Tenant, task: StoredEffect) -> StoredEffect:
     """Return a stored task with all of its steps that can be read. It takes no command unless the task has pages."""
     ranges = [one for step in task.steps.values() for one in step.pages]
     if not ranges:

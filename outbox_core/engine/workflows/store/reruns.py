@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import TransitionValues
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_queues import StoredQueue
-    from outbox_core.engine.store.handles import EngineTenant
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.engine.workflows.chord_writes import ChordMember
 
 
@@ -33,7 +33,7 @@ class Rerun:
     `reopen` and `restart` collect the chords that must wait again, and `finish` writes them.
     """
 
-    def __init__(self, store: EngineTenant, entropy: Entropy, transaction: Transaction) -> None:
+    def __init__(self, store: Tenant, entropy: Entropy, transaction: Transaction) -> None:
         self._store = store
         self._entropy = entropy
         self._transaction = transaction

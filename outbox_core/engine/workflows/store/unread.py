@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.store.effects import MongoEffectStore
-    from outbox_core.engine.store.handles import EngineTenant
+    from outbox_core.engine.store.store import Tenant
 
 _log = logging.getLogger("outbox.slice")
 
 
-def report_unread_signals(store: EngineTenant, task_ids: Sequence[str]) -> None:
+def report_unread_signals(store: Tenant, task_ids: Sequence[str]) -> None:
     """Log the signals that these tasks of one tenant have received, but have ended without reading."""
     log_unread(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
 

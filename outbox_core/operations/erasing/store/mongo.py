@@ -27,17 +27,16 @@ from outbox_core.engine.workflows.ending import FORGET_RESULTS
 from outbox_core.engine.workflows.store.chords_codec import CHORDS
 from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.operations.events.store.search import WITHOUT_CONTENT
-from outbox_core.operations.tasks.store.erasing import forget_failures
 from outbox_core.schema.steps import STEPS
 from outbox_core.tasks.output.store.codec import OUTPUT
 from outbox_core.tasks.store.ended import SCAN_S, of_tenant
+from outbox_core.telemetry.store import forget_failures
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from pymongo.database import Database
-
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Tenant
 
 _SOURCES = ("schedules", "trigger_subscriptions", "lifecycle_consumer_cursors", "board_events", "lifecycle_outbox")
 """The collections from which new work comes."""
@@ -60,9 +59,9 @@ class MongoTenantData:
     One tenant's `TenantData` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
-        self._tenant = tenant_id
+    def __init__(self, tenant: Tenant) -> None:
+        self._database = tenant.database.with_options(codec_options=TOLERANT)
+        self._tenant = tenant.tenant_id
 
     @cached_property
     def _filters(self) -> dict[str, Mapping[str, Any]]:

@@ -31,10 +31,9 @@ from outbox_core.operations.tasks.store.erasing import SENDING
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from pymongo.database import Database
-
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import Event
 
 _ERASED = "(erased)"
@@ -52,9 +51,9 @@ class MongoEventData:
     One tenant's `EventData` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
-        self._tenant = tenant_id
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, tenant: Tenant) -> None:
+        self._tenant = tenant.tenant_id
+        self._database = tenant.database.with_options(codec_options=TOLERANT)
         self._effects = self._database[EFFECTS]
 
     def require_privilege(self) -> None:

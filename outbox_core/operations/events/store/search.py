@@ -45,8 +45,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from pymongo.database import Database
-
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.store.model import StagedEvent
     from outbox_core.operations.events.store.model import EventFilter
 
@@ -75,8 +74,8 @@ class MongoEventSearch:
     An `EventSearch` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
 
     def scan(self, terms: EventFilter, after: LogPosition | None, size: int, limit: int) -> Scanned:
         """Examine about `size` events for each term, and return up to `limit` matches.

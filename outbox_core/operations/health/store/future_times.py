@@ -18,18 +18,18 @@ from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.pauses.store.pauses_codec import CURSORS
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.polling import SCHEDULES
 from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
 from outbox_core.engine.store.workers_codec import WORKERS
 from outbox_core.events.subscriptions import CatchUp
-from outbox_core.observers.store.codec import CURSORS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from pymongo.database import Database
+    from outbox_core.engine.store.store import Store
 
     Document = Mapping[str, Any]
 
@@ -49,8 +49,8 @@ class MongoFutureTimes:
     The `FutureTimes` of MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
 
     def latest(self, kind: Timed, now: datetime) -> datetime | None:
         """Return when a record of this kind was last written, or None unless that is in the future.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pymongo
 from bson import ObjectId
@@ -15,10 +15,7 @@ from outbox_core.errors import AccessDeniedError
 from outbox_core.operations.health.write_refusals import WriteRefusal
 
 if TYPE_CHECKING:
-    from pymongo.database import Database
-
-    from outbox_core.common.limits import Limits
-    from outbox_core.common.system import Clock
+    from outbox_core.engine.store.store import Store
 
 _TICKS = "ticks"
 _LONGEST_WAIT_S = 5.0
@@ -45,10 +42,10 @@ class MongoWriteProbe:
     The `WriteProbe` of MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], limits: Limits, clock: Clock) -> None:
-        self._database = database
-        self._wait_s = min(_LONGEST_WAIT_S, limits.op_timeout.total_seconds())
-        self._clock = clock
+    def __init__(self, store: Store) -> None:
+        self._database = store.database
+        self._wait_s = min(_LONGEST_WAIT_S, store.limits.op_timeout.total_seconds())
+        self._clock = store.clock
         self._refusal: WriteRefusal | None = None
         self._probed_at = -math.inf
 

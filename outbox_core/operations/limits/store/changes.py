@@ -31,10 +31,9 @@ if TYPE_CHECKING:
     from datetime import datetime
     from typing import TypeVar
 
-    from pymongo.database import Database
-
     from outbox_core.engine.limits.charges import Charges
     from outbox_core.engine.limits.controls import Override
+    from outbox_core.engine.store.store import Store
 
     Document = dict[str, Any]
     _T = TypeVar("_T")
@@ -60,9 +59,9 @@ class MongoLimitAdmin:
     A `LimitAdmin` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database
-        latest = database.with_options(codec_options=TOLERANT, read_concern=LOCAL)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database
+        latest = store.database.with_options(codec_options=TOLERANT, read_concern=LOCAL)
         self._limiters = latest[LIMITERS]
         self._effects = latest[EFFECTS]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.system import SystemClock
 from outbox_core.engine.limits.limiters import Limiter
@@ -22,9 +22,16 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.engine.limits.quotas import Quota
-    from outbox_core.store import DueLine
+    from outbox_core.engine.model.stored import StoredEffect
 
 _PERMITS_PER_READ = 10_000
+
+
+class DueLine(NamedTuple):
+    """The first call of a line that has been due `since` then; see `engine/limits/lines.py`."""
+
+    call: StoredEffect
+    since: datetime
 
 
 def in_progress(database: Database[dict[str, Any]], keys: Collection[str], now: datetime) -> Counter[str]:

@@ -26,16 +26,14 @@ from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.transitions_codec import FIRST_DATE
-from outbox_core.operations.limits.store.lasting_permits import with_room
-from outbox_core.store import DueLine
+from outbox_core.operations.limits.store.lasting_permits import DueLine, with_room
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
     from datetime import datetime
 
-    from pymongo.database import Database
-
     from outbox_core.engine.limits.quotas import Quota
+    from outbox_core.engine.store.store import Store
 
 _PENDING = State.PENDING.value
 _MAX_STARTABLE = 200
@@ -50,10 +48,10 @@ class MongoLimitedCalls:
     The `LimitedCalls` of MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database
-        self._effects = database.get_collection(EFFECTS, codec_options=TOLERANT)
-        self._lines = database.get_collection(LIMITERS, codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database
+        self._effects = store.database.get_collection(EFFECTS, codec_options=TOLERANT)
+        self._lines = store.database.get_collection(LIMITERS, codec_options=TOLERANT)
 
     def parked_queues(self) -> list[str]:
         """Return the stored queues that have parked calls."""

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.ids import join_key
 from outbox_core.common.payload import is_number
 from outbox_core.engine.model.dead_letters import LetterKind
 from outbox_core.engine.pauses.scopes import PauseKind
@@ -18,7 +17,7 @@ from outbox_core.telemetry.metrics import ActiveAlarm, Activity, first_of, longe
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.engine.telemetry.meters import Raised, Target
+    from outbox_core.engine.telemetry.meters import Target
     from outbox_core.telemetry.metrics import Overview
 
 
@@ -29,11 +28,6 @@ def activity_of(document: Mapping[str, Any]) -> Activity:
     done = sequence_or_zero(document.get("done"))
     failed = sequence_or_zero(document.get("failed"))
     return Activity(document["minute"], done, failed, failures)
-
-
-def alarm_key(condition: Raised) -> str:
-    """Return the `_id` of an alarm condition."""
-    return join_key(condition.alarm, condition.subject)
 
 
 def active_alarm_of(alarm: str, document: Mapping[str, Any], target: Target | None = None) -> ActiveAlarm:

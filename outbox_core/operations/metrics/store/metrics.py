@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import pymongo
 from bson import MinKey
-from pymongo import UpdateOne
-from pymongo.errors import BulkWriteError, PyMongoError
 
-from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY
 from outbox_core.engine.limits.charges import CHARGES, LIMIT_KEYS, read_charges
@@ -20,37 +17,34 @@ from outbox_core.engine.model.dead_letters import LetterKind
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.model.stored_queues import ENDPOINT, StoredQueue
-from outbox_core.engine.mongo.client import TOLERANT, estimated_now, server_now
+from outbox_core.engine.mongo.client import TOLERANT, server_now
 from outbox_core.engine.mongo.decoding import prefix_range
-from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.engine.pauses.store.pauses_codec import PAUSES
+from outbox_core.engine.pauses.store.pauses_codec import CURSORS, PAUSES
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.polling import SCHEDULES
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW, before_now
-from outbox_core.engine.telemetry.meters import FAILURES_PER_MINUTE, REST
+from outbox_core.engine.telemetry.meters import REST
 from outbox_core.errors import TransientError
 from outbox_core.observers.consumers import LetterState
-from outbox_core.observers.store.codec import CURSORS, LETTERS, OUTBOX, SEQUENCES
+from outbox_core.observers.store.codec import LETTERS, OUTBOX, SEQUENCES
 from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 from outbox_core.operations.metrics.store.codec import (
     DeadCount,
     active_alarm_of,
     activity_of,
     age_of,
-    alarm_key,
     counters_of,
     paused_tenants,
     progress_of,
     summarized,
 )
 from outbox_core.operations.metrics.store.task_counts import TaskCounter
-from outbox_core.operations.tasks.store.erasing import forget_failures
 from outbox_core.schema.steps import pending_steps
-from outbox_core.store import DueLine, QueueDemand
-from outbox_core.telemetry.alarm_codec import target_document, target_of
+from outbox_core.telemetry.alarm_codec import target_of
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,
     ALARM_ACTIVE_FOR,
@@ -61,19 +55,20 @@ from outbox_core.telemetry.metrics import (
     longest_of,
     sequence_or_zero,
 )
-from outbox_core.telemetry.runs_codec import TOTALS, Period, activity_increments, total_increments, totals_of
+from outbox_core.telemetry.runs_codec import TOTALS, Period, totals_of
+from outbox_core.telemetry.store import MongoMeters
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
-    from pymongo.collection import Collection
     from pymongo.database import Database
 
-    from outbox_core.engine.telemetry.meters import Failure, Raised
+    from outbox_core.engine.limits.charges import Charges
+    from outbox_core.engine.store.store import Store
     from outbox_core.engine.telemetry.task_runs import RecentRuns, Runs, Series, TaskCounts
+    from outbox_core.operations.limits.store.lasting_permits import DueLine
     from outbox_core.operations.metrics.store.codec import ConsumerProgress
     from outbox_core.telemetry.metrics import ActiveAlarm, Activity
-    from outbox_core.telemetry.runs_codec import Increment
 
 _K = TypeVar("_K")
 _IS_OVERDUE = {"$match": {"$expr": {"$and": [{"$gte": ["$due", FIRST_DATE]}, {"$lte": ["$due", NOW]}]}}}
@@ -89,49 +84,32 @@ _ON_DEMAND = ["deadlines", "undone"]
 _INDEXES = [(state, index) for state, index in STATE_INDEX.items() if state is not State.DONE]
 
 
-class MongoMetricsStore:
-    """The metrics of the database that holds the effects.
+class QueueDemand(NamedTuple):
+    """One tenant's running and due effects in one stored queue."""
 
-    Implements `MetricsStore`.
-    """
+    queue: str
+    tenant_id: str
+    running: int
+    """The number of busy processes."""
+    due: int
+    since: datetime
+    """When the first effect became due."""
+    charges: Charges = ()
+    """The keys and costs of each of the effects, if they were read."""
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database
 
-    def add(self, counts: Mapping[tuple[str, str], float]) -> None:
-        _write(
-            self._of("counters"),
-            [
-                UpdateOne({"_id": join_key(*key)}, {"$inc": {"value": by}}, upsert=True)
-                for key, by in sorted(counts.items())
-            ],
-        )
+class MongoMetricsStore(MongoMeters):
+    """The metrics of the database that holds the effects. Implements `MetricsStore`."""
 
-    def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
-        minute = estimated_now(self._database).replace(second=0, microsecond=0)
-        update = {
-            "$set": {"minute": minute},
-            "$inc": {"done": done, "failed": failed},
-            "$push": {"failures": {"$each": failures, "$slice": -FAILURES_PER_MINUTE}},
-        }
-        _write(self._of("activity"), [UpdateOne({"_id": minute.isoformat()}, update, upsert=True)])
-        if ids := {failure.effect_id for failure in failures}:  # A task may have been erased since it failed.
-            with translated():
-                ids -= set(self._of("trigger_effects").distinct("_id", {"_id": {"$in": list(ids)}, "erased": None}))
-        if ids:
-            forget_failures(self._database, {"$in": list(ids)})
+    def __init__(self, store: Store) -> None:
+        super().__init__(store)
+        self._limited = store.part(MongoLimitedCalls)
 
     def activity(self) -> Sequence[Activity]:
         now = server_now(self._database)
         with translated():
             found = self._of("activity").find({"minute": {"$gt": now - ACTIVITY_TTL, "$lte": now}}).sort("minute")
             return [activity_of(one) for one in found if isinstance(one["minute"], datetime)]
-
-    def add_runs(self, runs: Mapping[Series, Runs]) -> None:
-        now = estimated_now(self._database)
-        minute = now.replace(second=0, microsecond=0)
-        _write(self._of("counters"), [_upsert(one) for one in total_increments(now, runs)])
-        _write(self._of("activity"), [_upsert(one) for one in activity_increments(minute, runs)])
 
     def recent_runs(self, now: datetime, minutes: int) -> Mapping[Series, RecentRuns]:
         period = Period(now, minutes)
@@ -149,9 +127,6 @@ class MongoMetricsStore:
         )
         with translated(), pymongo.timeout(_READ_S):
             return counter.count()
-
-    def raised(self, conditions: Iterable[Raised]) -> None:
-        _write(self._of("alarms"), [_alarm_upsert(one) for one in conditions])
 
     def alarm_subjects(self, alarm: str) -> set[str]:
         active = {"alarm": alarm, "$expr": {"$gt": ["$last_at", before_now(ALARM_ACTIVE_FOR)]}}
@@ -175,7 +150,7 @@ class MongoMetricsStore:
             pauses = list(self._of(PAUSES).find({"lifted_at": None}, wanted))
         paused = paused_tenants(pauses)
         with translated(), pymongo.timeout(_READ_S):
-            intended = MongoLimitedCalls(self._database).intended_waits() if backlog else []
+            intended = self._limited.intended_waits() if backlog else []
             oldest_due, due_tenants = self._due(top, paused, intended) if backlog else ({}, 0)
             undrained, oldest_undrained = self._undrained(paused)
             consumers = self._consumers()
@@ -229,7 +204,7 @@ class MongoMetricsStore:
         options: dict[str, Any] = {}
         if left_out := [*intended, *_held_endpoint_queues(self._database)]:
             now = server_now(self._database)
-            calls = MongoLimitedCalls(self._database)
+            calls = self._limited
             lines = [line for queue in intended for line in calls.startable(queue, now, paused=paused)]
             pending = [*_first_due_outside(left_out, now), *_first_of_lines(lines)]
             options["hint"] = "due"
@@ -279,7 +254,7 @@ class MongoMetricsStore:
         is_due = {"$lte": ["$not_before", now]}
         share = {"$divide": [1, {"$max": ["$batch_size", 1]}]}
         claimed = {"running": {"$sum": {"$cond": [is_due, 0, share]}}, "due": {"$sum": {"$cond": [is_due, 1, 0]}}}
-        parked = MongoLimitedCalls(self._database).parked_queues()
+        parked = self._limited.parked_queues()
         pending = {"queue": {"$nin": parked}, "not_before": {"$gte": FIRST_DATE, "$lte": now}}
         reads: list[tuple[str, State, dict[str, Any], dict[str, Any]]] = [
             ("due", State.CLAIMED, {"not_before": {"$gte": FIRST_DATE}}, claimed),
@@ -415,9 +390,6 @@ class MongoMetricsStore:
         ]
         return {str(one["_id"]): one["conditions"] for one in found}, active
 
-    def _of(self, collection: str) -> Collection[dict[str, Any]]:
-        return self._database[collection].with_options(codec_options=TOLERANT)
-
 
 def _held_endpoint_queues(database: Database[dict[str, Any]]) -> list[str]:
     """Return the stored queues of the endpoints that are held."""
@@ -462,40 +434,3 @@ def _first_staged() -> list[dict[str, Any]]:
         {"$group": {"_id": "$tenant_id", "due": {"$min": "$not_before"}}},
         _IS_OVERDUE,
     ]
-
-
-def _upsert(increment: Increment) -> UpdateOne:
-    update = {"$inc": increment.amounts, "$setOnInsert": increment.initial}
-    return UpdateOne({"_id": increment.document_id}, update, upsert=True)
-
-
-def _alarm_upsert(condition: Raised) -> UpdateOne:
-    values = {
-        "alarm": condition.alarm,
-        "subject": condition.subject,
-        "text": condition.text,
-        "target": target_document(condition.target),
-    }
-    fields = {name: {"$literal": value} for name, value in values.items()}
-    first = {"$ifNull": ["$first_at", NOW]}
-    times = {"$add": [{"$cond": [{"$isNumber": "$times"}, "$times", 0]}, 1]}
-    update = [{"$set": {**fields, "first_at": first, "last_at": NOW, "times": times}}]
-    return UpdateOne({"_id": alarm_key(condition)}, update, upsert=True)
-
-
-def _write(collection: Collection[dict[str, Any]], writes: list[UpdateOne]) -> None:
-    """Apply the upserts, retrying those that lost a race to create a document."""
-    if not writes:
-        return
-    with translated():
-        try:
-            collection.bulk_write(writes, ordered=False)
-        except BulkWriteError as error:
-            refused = error.details.get("writeErrors", [])
-            if {one.get("code") for one in refused} != {DUPLICATE_KEY}:
-                raise
-            try:
-                collection.bulk_write([writes[one["index"]] for one in refused], ordered=False)
-            except PyMongoError:
-                # Raise the first error. The second may imply that nothing was written.
-                raise error from None

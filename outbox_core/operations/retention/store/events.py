@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
-from outbox_core.common.system import SystemClock
 from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.decoding import prefix_range
@@ -20,7 +19,6 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.operations.events.store.search import MongoEventSearch
-from outbox_core.operations.retention.store.runs import MongoRunRecords
 from outbox_core.operations.tasks.store.chord_bodies import chords_to_review
 from outbox_core.operations.tasks.store.expiring import remove_erased_progress, tasks_to_review
 from outbox_core.subscriptions.store.subscriptions import SubscriptionHistory
@@ -29,9 +27,8 @@ from outbox_core.telemetry.metrics import sequence_or_zero
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from pymongo.database import Database
-
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.store.store import Store
 
 _TOMBSTONE_AGE = timedelta(days=1)
 """A tombstone refuses a stalled writer's late insert, so a shorter retention keeps it."""
@@ -43,13 +40,9 @@ class MongoRetention:
     A `RetentionStore` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database
-
-    @property
-    def runs(self) -> MongoRunRecords:
-        """The run records of subscribed tasks and webhooks."""
-        return MongoRunRecords(self._database)
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._database = store.database
 
     def to_review(self, now: datetime, limit: int, built_in: str = "") -> Sequence[StoredEffect]:
         """Return the done tasks whose retention may have ended, without their data. `built_in` selects one name."""
@@ -72,20 +65,21 @@ class MongoRetention:
 
     def prune_events(self, tenant_id: str, keep: timedelta, limit: int) -> bool:
         """Delete up to `limit` of a tenant's old events that nothing needs. Returns whether more may remain."""
-        return EventRetention(self._database, keep, limit).prune(tenant_id)
+        return EventRetention(self._store, keep, limit).prune(tenant_id)
 
 
 class EventRetention:
     """Prunes what is older than `keep`, at most `batch` events and as many journal entries per call."""
 
-    def __init__(self, database: Database[dict[str, Any]], keep: timedelta, batch: int) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store, keep: timedelta, batch: int) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
+        self._store = store
         self._keep = keep
         self._batch = min(batch, MAX_COMMAND_ROWS)
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return a page of the tenants that have a cursor."""
-        return MongoRetention(self._database).event_tenants(after, limit)
+        return self._store.part(MongoRetention).event_tenants(after, limit)
 
     def prune(self, tenant_id: str) -> bool:
         """Prune one batch, and return whether the tenant needs another. Raises TransientError."""
@@ -141,7 +135,7 @@ class EventRetention:
             found = effects.find(query, ["_id"]).hint(BY_ID)
             ids -= {join_key(*split_key(effect["_id"])[:2]) for effect in found}
             # Tasks last, because a match makes its call before it is done. An erasure finds them through their event.
-            ids -= MongoEventSearch(self._database).with_open_tasks(tenant_id, ids)
+            ids -= self._store.part(MongoEventSearch).with_open_tasks(tenant_id, ids)
         # By sequence number, because a pruned id may already belong to a new event.
         seqs = [event["seq"] for event in events if str(event["_id"]) in ids]
         self._database["board_events"].delete_many({"tenant_id": tenant_id, "seq": {"$in": seqs}}, hint="by_seq")
@@ -169,4 +163,4 @@ class EventRetention:
         ]
         if not times or not all(isinstance(at, datetime) for at in times):
             return False
-        return SubscriptionHistory(self._database, SystemClock()).prune(tenant_id, min(times), self._batch)
+        return self._store.part(SubscriptionHistory).prune(tenant_id, min(times), self._batch)

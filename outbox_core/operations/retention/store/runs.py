@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from pymongo.database import Database
+    from outbox_core.engine.store.store import Store
 
 _FIELDS = ["tenant_id", "finished_at", "result.task_id", "error"]
 _DETAILS = ("args", "claims", "claim_id", "claimed_by", "started_at", "result_dropped", "error")
@@ -41,8 +41,8 @@ class MongoRunRecords:
     `RunRecords` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
         self._runs = self._database[RUNS]
 
     def to_review(self, retentions: Mapping[str, timedelta], now: datetime, limit: int) -> Sequence[StoredRun]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pymongo
 
@@ -30,12 +30,11 @@ from outbox_core.tasks.output.store.codec import OUTPUT
 from outbox_core.tasks.output.store.pages import erase_output
 from outbox_core.tasks.store.ended import DONE, ERASE, SCAN_S, chord_ids_of, of_tenant
 from outbox_core.tasks.store.erased_codec import DONE_BUILT_IN, ERASED_MESSAGE, WITH_MESSAGE
+from outbox_core.telemetry.store import forget_failures
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
-
-    from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.workflows.places import Place
@@ -46,13 +45,6 @@ _SUCCESS = r'^\{"status": ?"SUCCESS"'
 
 SENDING = timedelta(minutes=5)
 """A chunk that was written this recently may belong to another call that is about to be stored."""
-
-
-def forget_failures(database: Database[dict[str, Any]], effect_ids: Document) -> None:
-    """Remove the recent failures whose effect ids match a condition."""
-    of_effects = {"$elemMatch": effect_ids}
-    with translated():
-        database["activity"].update_many({"failures": {"$elemMatch": of_effects}}, {"$pull": {"failures": of_effects}})
 
 
 class ErasingTasks(NeededTasks):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import pymongo
 from pymongo.read_concern import ReadConcern
@@ -24,7 +24,7 @@ from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.workflows.versions import VERSION
 from outbox_core.operations.tasks.store.claimed import read_claimed
 from outbox_core.operations.tasks.store.launches import read_recent_launches
-from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
+from outbox_core.tasks.parameters import KnownParameters
 from outbox_core.tasks.scan import (
     MATCH,
     UNKNOWN_PLACE,
@@ -35,6 +35,7 @@ from outbox_core.tasks.scan import (
     TaskPosition,
 )
 from outbox_core.tasks.started import MAX_CLAIMED
+from outbox_core.tasks.store.effects.listing import FINISHED_AT
 from outbox_core.tasks.store.matches import MongoMatches
 from outbox_core.tasks.store.scan_codec import (
     candidate_ranges,
@@ -50,14 +51,22 @@ from outbox_core.tasks.store.scan_codec import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from pymongo.database import Database
-
     from outbox_core.engine.model.outcomes import RunRecord
-    from outbox_core.tasks.parameters import KnownParameters
+    from outbox_core.engine.store.store import Store
     from outbox_core.tasks.scan import TaskScan
 
 _MAX_ERROR_GROUPS = 2_000
 _T = TypeVar("_T")
+
+OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consumer_cursors", "schedules": "schedules"}
+
+
+class FirstEffect(NamedTuple):
+    """The time of the first effect in a tenant's listing. Paused effects have a listing per subscription."""
+
+    at: datetime
+    tenant_id: str
+    sub_id: str
 
 
 class MongoSearch:
@@ -66,10 +75,10 @@ class MongoSearch:
     A `Search` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]], parameters: KnownParameters) -> None:
-        self._parameters = parameters
-        self._database = database.with_options(codec_options=TOLERANT)
-        self._matches = MongoMatches(database)
+    def __init__(self, store: Store) -> None:
+        self._parameters = store.part(KnownParameters)
+        self._database = store.database.with_options(codec_options=TOLERANT)
+        self._matches = MongoMatches(store.database)
 
     def subscribed_tasks(self) -> frozenset[str]:
         """Return the names of the tasks that may have matches."""

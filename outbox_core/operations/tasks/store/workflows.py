@@ -19,7 +19,7 @@ from outbox_core.tasks.states import NEVER_FINISHED
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from pymongo.database import Database
+    from outbox_core.engine.store.store import Store
 
 _MAX_MERGED_KEYS = 100
 """For more keys, MongoDB would read every match before it sorts them."""
@@ -31,8 +31,8 @@ class MongoWorkflows:
     `WorkflowReads` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
 
     def _find(
         self, collection: str, query: Mapping[str, Any], fields: Sequence[str], hint: str, limit: int = 0

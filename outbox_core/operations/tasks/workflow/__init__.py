@@ -10,6 +10,8 @@ from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.explain.reasons import Fault
 from outbox_core.operations.tasks.detail import task_detail
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 from outbox_core.operations.tasks.workflow.calls import name_repeated_calls
 from outbox_core.operations.tasks.workflow.folding import by_urgency, fold
 from outbox_core.operations.tasks.workflow.graph import build_graph
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.operations.tasks.workflow.graph import Item
     from outbox_core.operations.tasks.workflow.reading import Records
 
@@ -35,7 +37,7 @@ _NOT_STARTED = (TaskState.WAITING, TaskState.PAUSED)
 
 
 def view_workflow(
-    store: MongoStore, limits: Limits, any_id: str, tenant_id: str | None, *, folded: bool = False
+    store: Store, limits: Limits, any_id: str, tenant_id: str | None, *, folded: bool = False
 ) -> WorkflowView | None:
     """Return the workflow that an id belongs to, or None if it is in none.
 
@@ -56,7 +58,7 @@ def view_workflow(
     return replace(view, nodes=nodes)
 
 
-def member_page(store: MongoStore, group_id: str, tenant_id: str | None, state: str, part: slice) -> MemberPage | None:
+def member_page(store: Store, group_id: str, tenant_id: str | None, state: str, part: slice) -> MemberPage | None:
     """Return a part of a group's members, or of the tasks that a task has called, the most urgent first.
 
     An empty `state` selects all of them. Returns None if the id is unknown.
@@ -73,12 +75,12 @@ def member_page(store: MongoStore, group_id: str, tenant_id: str | None, state: 
     return MemberPage(tenant_id=records.tenant_id, group=node, members=nodes, total=len(members))
 
 
-def _items(store: MongoStore, records: Records, now: datetime) -> list[Item]:
+def _items(store: Store, records: Records, now: datetime) -> list[Item]:
     if any(task.state == State.CLAIMED for task in records.tasks.values()):
-        records.note_started(store.search.started(now))
+        records.note_started(store.part(MongoSearch).started(now))
     items = build_graph(records, now)
     name_repeated_calls(items.values(), records)
-    add_undos(items, records, store.workflows, now)
+    add_undos(items, records, store.part(MongoWorkflows), now)
     return outline(items, records)
 
 
@@ -86,7 +88,7 @@ def _is_awaited(node: Node) -> bool:
     return node.stuck or (bool(node.undo_of) and node.state in _NOT_STARTED)
 
 
-def _with_reason(store: MongoStore, limits: Limits, node: Node) -> Node:
+def _with_reason(store: Store, limits: Limits, node: Node) -> Node:
     """Add to the note of a task that holds up the rest why it has not run."""
     if node.task is None or node.task.state not in _NOT_STARTED:
         return node

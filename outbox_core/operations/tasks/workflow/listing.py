@@ -14,6 +14,8 @@ from outbox_core.operations.dead_letters import require_limit
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.operations.tasks.query import SEARCH_S, TaskQuery
+from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
     from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask, TaskPage
 
@@ -86,7 +88,7 @@ class WorkflowPage:
 
 
 def workflow_page(
-    store: MongoStore, runtime: Runtime, scan: TaskScan, name: str | None, *, after: str, limit: int
+    store: Store, runtime: Runtime, scan: TaskScan, name: str | None, *, after: str, limit: int
 ) -> WorkflowPage:
     """Group the tasks of a scan by their workflows, until the page is full or its time is up."""
     require_limit(limit)
@@ -120,22 +122,20 @@ def workflow_page(
             return WorkflowPage(counted, after, looked, stopped_early=not is_complete)
 
 
-def _without_unsuccessful(
-    store: MongoStore, tenant_id: str | None, workflows: list[ListedWorkflow]
-) -> list[ListedWorkflow]:
+def _without_unsuccessful(store: Store, tenant_id: str | None, workflows: list[ListedWorkflow]) -> list[ListedWorkflow]:
     """A scan of succeeded tasks does not see that another task of their canvas has not succeeded."""
-    others = store.workflows.unsuccessful_canvases(tenant_id, [one.root_id for one in workflows])
+    others = store.part(MongoWorkflows).unsuccessful_canvases(tenant_id, [one.root_id for one in workflows])
     return [one for one in workflows if (one.first.tenant_id, one.root_id) not in others]
 
 
-def _with_progress(store: MongoStore, tenant_id: str | None, workflows: list[ListedWorkflow]) -> list[ListedWorkflow]:
+def _with_progress(store: Store, tenant_id: str | None, workflows: list[ListedWorkflow]) -> list[ListedWorkflow]:
     """Count the members of the group that each workflow's current call waits for or is in, with two commands."""
     task_ids = [one.current.task_id for one in workflows if _may_have_group(one)]
-    rows = store.workflows.progress(tenant_id, task_ids, ("tenant_id", "members")) if task_ids else ()
+    rows = store.part(MongoWorkflows).progress(tenant_id, task_ids, ("tenant_id", "members")) if task_ids else ()
     chords = {row.effect_id: (row.tenant_id, chord_id) for row in rows if (chord_id := _chord_of(row))}
     if not chords:
         return workflows
-    counts = dict(zip(chords, store.workflows.count_members(list(chords.values())), strict=True))
+    counts = dict(zip(chords, store.part(MongoWorkflows).count_members(list(chords.values())), strict=True))
     progress = [counts.get(one.current.effect_id, (0, 0)) for one in workflows]
     return [replace(one, done=done, total=total) for one, (done, total) in zip(workflows, progress, strict=True)]
 
@@ -155,7 +155,7 @@ def _root_key(task: StoredTask) -> str:
     return task_key(task.tenant_id, task.root_id)
 
 
-def _read_roots(store: MongoStore, page: TaskPage) -> dict[str, StoredTask]:
+def _read_roots(store: Store, page: TaskPage) -> dict[str, StoredTask]:
     """Return the stored calls that began the workflows of a page's tasks, by their effect ids."""
     wanted = {_root_key(task) for task in page.tasks if is_event_id(task.root_id)}
     on_page = {task.effect_id: task for task in page.tasks if task.effect_id in wanted}
@@ -163,8 +163,8 @@ def _read_roots(store: MongoStore, page: TaskPage) -> dict[str, StoredTask]:
     if not effect_ids:
         return on_page
     scan = TaskScan(now=page.now, states=tuple(TaskState), candidates=tuple(effect_ids), with_own=True)
-    rows = store.search.tasks(scan, len(effect_ids))
-    started = store.search.started(page.now)
+    rows = store.part(MongoSearch).tasks(scan, len(effect_ids))
+    started = store.part(MongoSearch).started(page.now)
     progress = progress_of(store, rows)
     queue = only_default_queue(store.workers)
     roots = (stored_task(row.with_started(started), page.now, progress.get(row.effect_id, ""), queue) for row in rows)

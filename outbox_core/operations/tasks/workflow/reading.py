@@ -18,6 +18,7 @@ from outbox_core.engine.workflows.chords import ChordState, end_task_id
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.latest_steps import with_all_calls
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 from outbox_core.operations.tasks.store.workflows_protocol import member_ids
 from outbox_core.operations.tasks.undos import UNDO_FIELDS
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import MongoStore
+    from outbox_core.engine.store.store import Store
 
 MAX_TASKS = 15_000
 _MAX_CHORDS = 1_000
@@ -50,9 +51,9 @@ _DETAIL = (
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
 
-def read_workflow(store: MongoStore, any_id: str, tenant_id: str | None) -> Records | None:
+def read_workflow(store: Store, any_id: str, tenant_id: str | None) -> Records | None:
     """Return what is stored around an id, or None. Raises InvalidInputError if several tenants have the id."""
-    reads = store.workflows
+    reads = store.part(MongoWorkflows)
     fields = (*_OUTLINE, "tenant_id")
     keys = [any_id, root_key(any_id)]
     tasks = reads.tasks(tenant_id, [any_id], fields)
@@ -88,7 +89,7 @@ class Records:
     says whether a chord's member has succeeded, or is None while the chord waits for it.
     """
 
-    def __init__(self, store: MongoStore, tenant_id: str, asked_id: str) -> None:
+    def __init__(self, store: Store, tenant_id: str, asked_id: str) -> None:
         self.tenant_id = tenant_id
         self.asked_id = asked_id
         self.tasks: dict[str, StoredEffect] = {}
@@ -101,7 +102,7 @@ class Records:
         self.first: list[str] = []
         self.exact = True
         self._store = store
-        self._reads = store.workflows
+        self._reads = store.part(MongoWorkflows)
         self._ids: dict[str, None] = {}
         self._keys: dict[str, None] = {}
         self._done_ids: set[str] = set()

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
+    from outbox_core.engine.store.store import Store
     from outbox_core.errors import OutboxError
     from outbox_core.tasks.output.model import Page
 
@@ -145,12 +146,12 @@ class MongoOutput:
     An `OutputStore` on MongoDB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
         self._pages = self._database[OUTPUT]
         # A new primary's majority snapshot may be older than a task or its claim.
         self._latest_effects = self._database[EFFECTS].with_options(read_concern=LOCAL)
-        self.is_in_memory = is_stand_in(database)
+        self.is_in_memory = is_stand_in(store.database)
 
     @contextmanager
     def reading(self) -> Iterator[MongoOutputReads]:

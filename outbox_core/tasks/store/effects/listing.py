@@ -21,7 +21,6 @@ from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.engine.store.base import READ_BATCH, EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
-from outbox_core.store import FINISHED_AT
 from outbox_core.tasks.store.effects.model import MAX_SCANNED, CreatedEffect, EffectPage
 from outbox_core.tasks.store.scan_codec import of_subscription
 
@@ -33,6 +32,9 @@ _INDEXED_BY_SUBSCRIPTION = (State.PAUSED, State.FAILED)
 _IDENTITY_FIELDS = ["seq", "event_id", "kind", "sub_id"]
 _EVENT_BATCH = 100
 _AUDIT_BATCH = 5_000
+
+FINISHED_AT = {State.FAILED: "updated_at", State.DONE: "done_at"}
+"""Finished effects are listed by these fields, newest first. The others are listed by `not_before`, oldest first."""
 
 
 class Listing(EffectCollections):

@@ -8,6 +8,8 @@ import pytest
 from outbox_core import DefinitiveError, InvalidInputError
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
+from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.engine.world import World, first_letter
 
 pytestmark = pytest.mark.promise("F03")
@@ -28,8 +30,12 @@ def test_a_retry_holds_up_only_its_own_key_and_tenant(world):
     assert world.work("other") == ["a9"]
     assert (world.row("a2")["state"], world.row("a2")["claims"]) == ("blocked", 0)
     assert "ordering key 'a'; acme|a3|s holds the key and is pending" in world.why("a1")
-    assert world.harness.acme.effects.counts()["blocked"] == len(world.harness.acme.effects.page("blocked").rows) == 2
-    assert world.store.metrics.read(5).rows["blocked", "acme"] == 2
+    assert (
+        world.harness.acme.part(MongoAdministeredEffects).counts()["blocked"]
+        == len(world.harness.acme.part(MongoAdministeredEffects).page("blocked").rows)
+        == 2
+    )
+    assert world.store.part(MongoMetricsStore).read(5).rows["blocked", "acme"] == 2
     assert world.store.maintenance.tenants_to_unblock() == []
     world.harness.advance(LATER)
     assert world.work() == ["a3", "a2", "a1"]

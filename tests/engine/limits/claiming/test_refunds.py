@@ -14,6 +14,8 @@ from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.jobs import accept_claim
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.errors import TransientError
+from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.engine.world import LIMITED, use_limiter
 from tests.harness.faults import Fault, FaultyStore, When
 
@@ -35,7 +37,9 @@ def held_jobs(world, store=None):
 
 
 def pause(world):
-    world.store.pauses.pause(Scope(PauseKind.SUBSCRIPTION, "acme", "s"), operator_request("me", "test", "operation"))
+    world.store.part(MongoPauses).pause(
+        Scope(PauseKind.SUBSCRIPTION, "acme", "s"), operator_request("me", "test", "operation")
+    )
 
 
 def change_subscription(world, **fields):
@@ -47,7 +51,7 @@ def change_subscription(world, **fields):
     "obstacle",
     [
         pause,
-        lambda world: world.harness.acme.subscriptions.remove("s"),
+        lambda world: world.harness.acme.part(MongoSubscriptions).remove("s"),
         partial(change_subscription, enabled=False),
         partial(change_subscription, mode="of-a-later-release"),
         lambda world: [world.harness.change("trigger_effects", f"acme|{one}|s", attempts=5) for one in "ab"],
