@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from outbox_core.handlers import observer
+from outbox_core.observers.observers import observer
 from tasks.app import app
 
 if TYPE_CHECKING:

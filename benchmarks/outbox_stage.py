@@ -17,11 +17,11 @@ from benchmarks.jobs import BOT, PREFIX
 from benchmarks.ledger import FOLDER
 from benchmarks.measuring import MongoObserver
 from outbox_core import Outbox
+from outbox_core.common.handlers import load_bots
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
 from outbox_core.dev import celery_programs as programs
 from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.mongo.client import connect
-from outbox_core.handlers import load_bots
 from outbox_core.settings import load_settings
 
 if TYPE_CHECKING:

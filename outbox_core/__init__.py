@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from outbox_core.boards.changes import CardChanged as CardChanged
     from outbox_core.boards.changes import ColumnChanged as ColumnChanged
     from outbox_core.boards.model import Board as Board
-    from outbox_core.boards.model import Card as Card
     from outbox_core.boards.projectors import Projection as Projection
+    from outbox_core.boards.projectors import projector as projector
     from outbox_core.engine.limits.quotas import Limit as Limit
     from outbox_core.engine.limits.quotas import LimitUse as LimitUse
     from outbox_core.engine.model.batches import Batch as Batch
@@ -54,17 +54,16 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Match as Match
     from outbox_core.events.subscriptions import Subscription as Subscription
     from outbox_core.events.transaction import OutboxTransaction as OutboxTransaction
-    from outbox_core.handlers import bot as bot
-    from outbox_core.handlers import observer as observer
-    from outbox_core.handlers import projector as projector
     from outbox_core.observers.api import Consumers as Consumers
     from outbox_core.observers.api import Rows as Rows
+    from outbox_core.observers.cards import Card as Card
     from outbox_core.observers.consumers import PollReport as PollReport
     from outbox_core.observers.consumers import Start as Start
     from outbox_core.observers.events import LifecycleEvent as LifecycleEvent
     from outbox_core.observers.observers import Observation as Observation
     from outbox_core.observers.observers import Observer as Observer
     from outbox_core.observers.observers import Reconciliation as Reconciliation
+    from outbox_core.observers.observers import observer as observer
     from outbox_core.operations.audit.report import AuditReport as AuditReport
     from outbox_core.operations.backfill.report import BackfillReport as BackfillReport
     from outbox_core.operations.dead_letters import DeadLetters as DeadLetters
@@ -80,6 +79,7 @@ if TYPE_CHECKING:
     from outbox_core.sources.deliveries import Ignored as Ignored
     from outbox_core.sources.ingest import Ingested as Ingested
     from outbox_core.subscriptions.bots import Run as Run
+    from outbox_core.subscriptions.bots import bot as bot
     from outbox_core.subscriptions.drain import DrainReport as DrainReport
     from outbox_core.subscriptions.pausing import Resumed as Resumed
     from outbox_core.tasks.output.model import OutputItem as OutputItem
@@ -98,32 +98,31 @@ if TYPE_CHECKING:
 _EXPORTS = {
     "boards.api": "Boards",
     "boards.changes": "CardChanged ColumnChanged",
-    "boards.model": "Board Card",
-    "boards.projectors": "Projection",
+    "boards.model": "Board",
+    "boards.projectors": "Projection projector",
+    "engine.limits.quotas": "Limit LimitUse",
     "engine.model.batches": "Batch BatchCall",
     "engine.model.causes": "Cause",
     "engine.model.dead_letters": "DeadLetter SettleReport",
     "engine.pauses.scopes": "Pause",
-    "subscriptions.pausing": "Resumed",
-    "engine.limits.quotas": "Limit LimitUse",
+    "engine.run.slice": "SliceReport",
+    "engine.telemetry.context": "log_context",
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
     "AskRefusedError CallEndedError NoReplyYetError "
     "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "
     "OutboxWarning RetryLaterExceededError StrictModeError UnclearCommitError",
     "events.append": "Appended",
-    "subscriptions.bots": "Run",
-    "subscriptions.drain": "DrainReport",
     "events.following.follower": "FollowedEvent",
     "events.model": "Event",
     "events.schedules": "Schedule",
     "events.subscriptions": "Match Subscription",
     "events.transaction": "OutboxTransaction",
-    "handlers": "bot observer projector",
     "observers.api": "Consumers Rows",
+    "observers.cards": "Card",
     "observers.consumers": "PollReport Start",
     "observers.events": "LifecycleEvent",
-    "observers.observers": "Observation Observer Reconciliation",
+    "observers.observers": "Observation Observer Reconciliation observer",
     "operations.audit.report": "AuditReport",
     "operations.backfill.report": "BackfillReport",
     "operations.dead_letters": "DeadLetters WholeLetter",
@@ -134,16 +133,17 @@ _EXPORTS = {
     "outbox": "Outbox",
     "sources.deliveries": "Ignored",
     "sources.ingest": "Ingested",
+    "subscriptions.bots": "Run bot",
+    "subscriptions.drain": "DrainReport",
+    "subscriptions.pausing": "Resumed",
     "tasks.output.model": "OutputItem OutputPage",
+    "tasks.protocols": "TaskResult TaskSignature TypedTask",
     "tasks.signals.model": "Signal",
     "tasks.task": "DurableTask",
-    "tasks.protocols": "TaskResult TaskSignature TypedTask",
     "tasks.typed": "AsyncDurableTask durable_task",
-    "engine.telemetry.context": "log_context",
     "telemetry.metrics": "Overview",
     "worker.celery.install": "install",
     "worker.lifecycle_consumer": "LifecycleConsumer",
-    "engine.run.slice": "SliceReport",
 }
 _MODULE_BY_NAME = {name: f"outbox_core.{module}" for module, names in _EXPORTS.items() for name in names.split()}
 

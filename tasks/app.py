@@ -10,8 +10,8 @@ from celery import Celery, current_app, signals
 from kombu.entity import Queue
 
 from beat_schedule import TICKS
-from outbox_core.handlers import registry
 from outbox_core.settings import load_settings
+from outbox_core.subscriptions.bots import registry
 from outbox_core.tasks.no_broker import has_no_broker
 from outbox_core.telemetry.logs import apply_format, configure_structlog
 from outbox_core.worker.celery.beat import ticks

@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from benchmarks.bench import Bench, Case, Outcome, Table
 from benchmarks.figures import number
 from benchmarks.outbox_stage import SUBSCRIPTION, OutboxStage, outbox_stage, tenant_names
-from outbox_core.handlers import load_bots
+from outbox_core.common.handlers import load_bots
 
 _SETTINGS = {
     "bots": "outbox_core.webhook",

@@ -15,7 +15,7 @@ from outbox_core.boards.changes import (
     require_card,
     require_column_of,
 )
-from outbox_core.boards.model import Binding, Board, Card, with_labels
+from outbox_core.boards.model import Binding, Board, with_labels
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.boards.validation import (
     MAX_BODY_CHARS,
@@ -34,6 +34,7 @@ from outbox_core.common.ids import Id, as_id, fitting_id, require_id
 from outbox_core.engine.model.effect import STATE_DELETE, STATE_RENAME, WATCHDOG
 from outbox_core.errors import BoardNotFoundError, InvalidInputError
 from outbox_core.events.store.log import MongoEventLog
+from outbox_core.observers.cards import Card
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.observers.runtime import ObserverRuntime
 
 
 MAX_LISTED = 10_000
@@ -66,7 +67,7 @@ class Boards:
     changes if a call raises InvalidInputError, BoardNotFoundError or CardNotFoundError.
     """
 
-    def __init__(self, store: Tenant, runtime: Runtime) -> None:
+    def __init__(self, store: Tenant, runtime: ObserverRuntime) -> None:
         self._store = store
         self._runtime = runtime
 

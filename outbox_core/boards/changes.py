@@ -7,15 +7,13 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from outbox_core.boards.model import CARD_TYPE, Board
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import fitting_id
 from outbox_core.common.limits import MAX_COLUMN_CARDS, whole_milliseconds
 from outbox_core.common.redaction import redact_text
 from outbox_core.engine.model.effect import BOARD, Attributes, Snapshot
-from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
-from outbox_core.events.model import Event, NewEvent
+from outbox_core.events.model import CARD_TYPE, Event, NewEvent
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import retry_transaction, write_with_event
 from outbox_core.observers.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
@@ -27,12 +25,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.boards.model import Card
+    from outbox_core.boards.model import Board
     from outbox_core.boards.validation import Cause
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.observers.cards import Card
+    from outbox_core.observers.runtime import ObserverRuntime
 
 
 _T = TypeVar("_T")
@@ -65,7 +64,7 @@ class CardChanged:
 
 def change_card(
     store: Tenant,
-    runtime: Runtime,
+    runtime: ObserverRuntime,
     card_id: str,
     cause: Cause,
     decide: Callable[[Card | None, Transaction], Decision],
@@ -173,7 +172,7 @@ class LifecycleRecorder:
     transaction because the stream counter blocks the tenant's other deletions.
     """
 
-    def __init__(self, store: Tenant, runtime: Runtime) -> None:
+    def __init__(self, store: Tenant, runtime: ObserverRuntime) -> None:
         self._store = store
         self._runtime = runtime
         self._recorded: list[LifecycleEvent] = []
@@ -191,7 +190,7 @@ class LifecycleRecorder:
 
         def write(opened: Transaction) -> None:
             event = self._store.part(MongoLifecycleStream).append(change, opened)
-            self._store.part(MongoAuditLog).record(event, by, redact_text(why), opened)
+            self._store.part(MongoLifecycleStream).audit(event, by, redact_text(why), opened)
             self._recorded.append(event)
 
         transaction.at_last(write)
@@ -243,7 +242,7 @@ class ColumnChanged:
 
 def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
     store: Tenant,
-    runtime: Runtime,
+    runtime: ObserverRuntime,
     board_id: str,
     column: str,
     cause: Cause,
@@ -292,7 +291,7 @@ def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
     return change_board(store, runtime, body)
 
 
-def change_board(store: Tenant, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
+def change_board(store: Tenant, runtime: ObserverRuntime, body: Callable[[OutboxTransaction], _T]) -> _T:
     """Run the change of a board in a transaction of its own."""
     check_no_transaction(runtime, "boards", change="a board is changed")
     return retry_transaction(store, runtime, body)

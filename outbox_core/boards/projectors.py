@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.handlers import Function, Registry, Wording, require_callable, require_name
 from outbox_core.common.ids import require_id
 
 if TYPE_CHECKING:
@@ -35,6 +36,34 @@ class Projector:
 
     kind: str
     function: Callable[[Projection], Any]
+    transactional = False
+    time_limit = None
 
     def __post_init__(self) -> None:
         require_id(self.kind, "projector kind")
+
+    @property
+    def wording(self) -> Wording:
+        """The words for its error messages."""
+        return Wording(self.kind, "projector", "the move", "two projectors are of kind")
+
+
+projectors = Registry[Projector]()
+
+
+def projector(kind: str) -> Callable[[Function], Function]:
+    """Register `function(projection)` as the projector for a binding kind. It receives a `Projection`.
+
+    It runs at least once per card move on a board bound to that kind, with the same `projection.effect_id` each time.
+    Exceptions are handled as for bots. Raises ConfigurationError if the kind is taken or the function is unsuitable,
+    and InvalidInputError for an invalid kind.
+    """
+    require_name(kind, "projector")
+
+    def register(function: Function) -> Function:
+        handler = Projector(kind=kind, function=function)
+        require_callable(handler)
+        projectors.add(handler)
+        return function
+
+    return register

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from outbox_core.boards.projectors import projectors
 from outbox_core.boards.store.boards import MongoBoards
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import options_text, page_options, stacked, tenant_command
@@ -19,15 +20,16 @@ from outbox_core.cli.output import (
     print_table,
     value_text,
 )
+from outbox_core.common.handlers import load_bots
 from outbox_core.common.terminal import say
 from outbox_core.errors import BoardNotFoundError
-from outbox_core.handlers import load_bots, projectors
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.boards.changes import CardChanged, ColumnChanged
-    from outbox_core.boards.model import Board, Card
+    from outbox_core.boards.model import Board
+    from outbox_core.observers.cards import Card
     from outbox_core.outbox import Outbox
 
 

@@ -12,12 +12,12 @@ import click
 from outbox_core.cli.opening import celery_app, load_handlers, mongo_database, opened
 from outbox_core.cli.options import json_option, required_audit_options
 from outbox_core.cli.output import counted, echo, print_json
+from outbox_core.common.handlers import import_from_here
 from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import Exit, say
 from outbox_core.engine.model.effect import RESTORED
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import ConfigurationError
-from outbox_core.handlers import import_from_here
 from outbox_core.operations.health.doctor import (
     LOAD_APP,
     START_BROKER,

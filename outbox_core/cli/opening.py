@@ -9,16 +9,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from outbox_core.common.handlers import import_from_here, load_bots
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.mongo.features import INDEX_PENDING, lacks_index
 from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.events.store.log import MongoEventLog
-from outbox_core.handlers import import_from_here, load_bots, registry
 from outbox_core.outbox import Outbox
 from outbox_core.schema.steps import background_steps
 from outbox_core.settings import PREFIX, load_settings
+from outbox_core.subscriptions.bots import registry
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.telemetry.logs import set_up_logs

@@ -24,21 +24,15 @@ from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
+from outbox_core.events.subscription_checks import require_storable, unmatchable_terms
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
-from outbox_core.handlers import registry
 from outbox_core.operations.deliveries import endpoint_of
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
+from outbox_core.subscriptions.bots import registry
 from outbox_core.subscriptions.declaring import remove_declared
 from outbox_core.subscriptions.store.declarations import MongoDeclarations
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
-from outbox_core.subscriptions.subscribing import (
-    check_handler,
-    require_storable,
-    subscribe,
-    target_of,
-    unmatchable_terms,
-    update_subscription,
-)
+from outbox_core.subscriptions.subscribing import check_handler, subscribe, target_of, update_subscription
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -48,7 +48,7 @@ MOVED = {
     "application.run_in_transaction": "events.transaction",
     "application.tenant_stats": "operations.stats",
     "bootstrap": "outbox",
-    "bots": "handlers",
+    "bots": "subscriptions.bots boards.projectors observers.observers",
     "cli.stack": "dev.stack",
     "cli.stopping": "dev.supervisor",
     "domain.board": "boards.model",

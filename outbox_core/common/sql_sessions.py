@@ -7,7 +7,7 @@ from typing import Any
 from outbox_core.common.user_code import is_loaded_instance
 
 
-def unscoped(session: Any) -> Any:
+def unscoped(session: Any) -> Any:  # noqa: ANN401 - SQLAlchemy is not imported
     """Return the session that a SQLAlchemy registry holds for this thread or asyncio task, or else the argument."""
     is_registry = is_loaded_instance(session, "sqlalchemy.orm", "scoped_session") or is_loaded_instance(
         session, "sqlalchemy.ext.asyncio", "async_scoped_session"

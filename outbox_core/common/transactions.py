@@ -110,3 +110,20 @@ class Transactions(OwnTransactions, Protocol):
         Raises InvalidInputError if no transaction is open, its write concern is not majority, or the session belongs to
         another store (in memory, only the test kit accepts sessions). May raise TransientError.
         """
+
+
+class BotTransaction(Protocol):
+    """What a transactional bot may do inside its transaction.
+
+    `session` is MongoDB's ClientSession, which must be passed to every write, and `database` is its database. They are
+    the only driver objects that handlers receive. Both are None with the in-memory store. For an observer on
+    PostgreSQL, `session` is the psycopg connection.
+    """
+
+    @property
+    def session(self) -> Any: ...  # noqa: D102, ANN401 - see the class
+    @property
+    def database(self) -> Any: ...  # noqa: D102, ANN401 - see the class
+
+    def append(self, **event: Any) -> str:  # noqa: ANN401 - the keywords of Outbox.append
+        """Append an event that becomes visible if and only if the transaction commits. Return its id."""

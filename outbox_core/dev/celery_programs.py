@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from celery.app.utils import find_app
 
+from outbox_core.common.handlers import load_bots
 from outbox_core.dev.supervisor import EmbeddedServerError, Process, Supervisor
 from outbox_core.errors import ConfigurationError
-from outbox_core.handlers import load_bots, registry
 from outbox_core.settings import READY_FILE
+from outbox_core.subscriptions.bots import registry
 from outbox_core.tasks.no_broker import SCHEME, has_no_broker
 
 if TYPE_CHECKING:

@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import outbox_core
+from outbox_core.common.handlers import load_bots
 from outbox_core.common.redaction import redact
 from outbox_core.dev.celery_programs import READY_MADE, HostApp, NoAppError, load_app
 from outbox_core.errors import ConfigurationError
-from outbox_core.handlers import load_bots, registry
 from outbox_core.settings import load_settings
+from outbox_core.subscriptions.bots import registry
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -19,7 +19,6 @@ from outbox_core.errors import EventConflictError, InvalidInputError, OutboxErro
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
 from outbox_core.events.staged_events import allocate_after_staged, stage_if_others_wait
-from outbox_core.events.store.log import MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -27,9 +26,9 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Entropy
+    from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.store.model import Allocation
-    from outbox_core.feature_runtime import Runtime
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +106,7 @@ def _as_data(data: object) -> Mapping[str, Any]:
     return data if isinstance(data, dict) else to_json(data, "data")  # NewEvent converts and copies a dict.
 
 
-def append_events(store: Tenant, runtime: Runtime, events: Sequence[NewEvent]) -> Sequence[Appended]:
+def append_events(store: Tenant, runtime: EngineRuntime, events: Sequence[NewEvent]) -> Sequence[Appended]:
     """Append events in order, outside a transaction, with one block of sequence numbers.
 
     Returns one `Appended` per event once it is majority-committed. An id that is already in the log, or repeated in
@@ -120,8 +119,10 @@ def append_events(store: Tenant, runtime: Runtime, events: Sequence[NewEvent]) -
         return _append(store, runtime, traced(events, carrier), allocate, data_bytes)
 
 
-def publish_events(store: Tenant, runtime: Runtime, events: Sequence[NewEvent]) -> None:
+def publish_events(store: Tenant, runtime: EngineRuntime, events: Sequence[NewEvent]) -> None:
     """Like `append_events`. Nobody waits for the numbers, so the events may be staged behind those that are."""
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
     if not store.part(MongoEventLog).has_staged:
         append_events(store, runtime, events)
     elif not stage_if_others_wait(store, runtime, events):
@@ -131,7 +132,7 @@ def publish_events(store: Tenant, runtime: Runtime, events: Sequence[NewEvent]) 
 
 def _append(
     store: Tenant,
-    runtime: Runtime,
+    runtime: EngineRuntime,
     events: Sequence[NewEvent],
     allocate: Callable[..., Allocation],
     data_bytes: int,
@@ -158,8 +159,10 @@ def _is_one_small_command(count: int, data_bytes: int) -> bool:
     return count == 1 or (count <= MAX_COMMAND_ROWS and data_bytes <= DEFAULT_EVENT_BYTES)
 
 
-def _insert(store: Tenant, runtime: Runtime, events: list[Event], deadline: float) -> dict[str, Appended]:
+def _insert(store: Tenant, runtime: EngineRuntime, events: list[Event], deadline: float) -> dict[str, Appended]:
     """Insert events and return those now in the log. The others need new sequence numbers."""
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
     allocated = {event.event_id: event.seq for event in events}
     try:
         # A retry sends the same ids and sequence numbers, so it cannot create a second event.
@@ -180,6 +183,8 @@ def _insert(store: Tenant, runtime: Runtime, events: list[Event], deadline: floa
 
 def _find_all(store: Tenant, event_ids: Iterable[str], duplicates: frozenset[str]) -> Mapping[str, int]:
     """Return the stored sequence numbers by event id. Raises TransientError if a reported duplicate is missing."""
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
     stored_seqs = store.part(MongoEventLog).find(event_ids)
     if not_found := duplicates - stored_seqs.keys():
         # The document with this key has a different event id, so a new sequence number would conflict forever.
@@ -190,7 +195,7 @@ def _find_all(store: Tenant, event_ids: Iterable[str], duplicates: frozenset[str
 
 
 def append_in_session(
-    store: Tenant, runtime: Runtime, events: Sequence[NewEvent], session: object
+    store: Tenant, runtime: EngineRuntime, events: Sequence[NewEvent], session: object
 ) -> Sequence[Appended]:
     """Append events in the caller's open transaction. They become visible only if it commits.
 
@@ -208,7 +213,7 @@ def append_in_session(
         return _append_in_session(store, runtime, traced(events, carrier), session)
 
 
-def append_own_staged(store: Tenant, runtime: Runtime, session: object) -> None:
+def append_own_staged(store: Tenant, runtime: EngineRuntime, session: object) -> None:
     """Append the events that the session's transaction has staged, so that they precede those that it appends next."""
     with store.transactions.adopt(session) as transaction:
         earlier = transaction.take_staged(store.tenant_id)
@@ -217,8 +222,10 @@ def append_own_staged(store: Tenant, runtime: Runtime, session: object) -> None:
 
 
 def _append_in_session(
-    store: Tenant, runtime: Runtime, events: Sequence[NewEvent], session: object
+    store: Tenant, runtime: EngineRuntime, events: Sequence[NewEvent], session: object
 ) -> Sequence[Appended]:
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
     by_id = first_by_id(events)
     with store.transactions.adopt(session) as transaction:
         # Read first to pin the snapshot. A sequence number allocated earlier could be lower than that of a transaction

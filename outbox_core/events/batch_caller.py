@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
 from outbox_core.engine.model.causes import SOURCE, RunningWork, batch_source, caused_by
-from outbox_core.operations.events.store.erasing import MongoEventData
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,9 +27,11 @@ def running_batch_of(stores: Stores, jobs: Sequence[Job]) -> RunningWork:
 
 
 def _record_batch(stores: Stores, effects: Sequence[Effect], batch: str) -> None:
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
     sources_by_tenant = defaultdict(set)
     for effect in effects:
         if source := caused_by(effect).get(SOURCE):
             sources_by_tenant[split_key(source)[0]].add(source)
     for tenant_id, sources in sources_by_tenant.items():
-        stores(tenant_id).part(MongoEventData).add_batch(sources, batch)
+        stores(tenant_id).part(MongoEventLog).add_batch(sources, batch)

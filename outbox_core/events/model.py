@@ -30,6 +30,23 @@ _ATTRIBUTE_STRINGS = ("source", "type", "action", "subject", "reason", "run_id")
 _SNAPSHOT_STRINGS = ("state", "from_state", "repo", "author")
 _MAPPINGS = (dict, Mapping)  # A dict is recognised faster than by the abstract class.
 
+CARD_KINDS = {"issues": "issue", "pull_request": "pull_request"}
+"""Types that change a card, mapped to the card's payload key."""
+ITEM_KINDS = ("project_card", "projects_v2_item")
+"""Types that change a project card, which is separate from the issue or pull request it links to."""
+COMMENT_KINDS = {
+    "issue_comment": "issue",
+    "pull_request_review": "pull_request",
+    "pull_request_review_comment": "pull_request",
+    "pull_request_review_thread": "pull_request",
+}
+"""Types that refer to a card without changing it, mapped to the card's payload key."""
+ISSUE_SIDE_KIND = "issues"
+"""This type does not change a card if its issue represents a pull request."""
+
+CARD_TYPE = "card"
+"""The event type of card changes."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewEvent:
@@ -257,3 +274,23 @@ class Poison:
         """Return only the counts above `seq`, dropping those that the cursor has passed."""
         kept = {failing: count for failing, count in self.counts.items() if failing > seq}
         return self if len(kept) == len(self.counts) else Poison(kept, self.counted_at)
+
+
+def event_argument(event: Event) -> dict[str, Any]:
+    """Return the event as the JSON object passed in `args_var`."""
+    attributes = event.attributes
+    return {
+        "event_id": event.event_id,
+        "seq": event.seq,
+        "source": attributes.source,
+        "type": attributes.type,
+        "action": attributes.action,
+        "subject": attributes.subject,
+        "state": attributes.snapshot.state,
+        "from_state": attributes.snapshot.from_state,
+        "labels": list(attributes.snapshot.labels),
+        "repo": attributes.snapshot.repo,
+        "author": attributes.snapshot.author,
+        "board": attributes.snapshot.board,
+        "data": copy_json(event.data),
+    }

@@ -11,7 +11,6 @@ from outbox_core.common.django_schemas import have_other_schemas
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.errors import OutboxError
 from outbox_core.events.model import Event, NewEvent
-from outbox_core.events.store.log import MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -51,6 +50,8 @@ def number_events(tenant_id: str, events: Iterable[NewEvent], allocation: Alloca
 
 def tombstone_unused_sequences(store: Tenant, seqs: Sequence[int]) -> None:
     """Tombstone unused sequence numbers so that no drain waits GAP_GRACE for them. Best effort."""
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
     if not seqs:
         return
     try:
@@ -77,6 +78,8 @@ def reused_event_ids(
 
     `stored_ids` were in the log already. Never raises a store error.
     """
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
     if not stored_ids and len(first_by_id(events)) == len(events):
         return {}
     reused = {}

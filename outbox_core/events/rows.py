@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 import json
+import re
 from datetime import datetime
 from typing import Any
 
 from outbox_core.common.ids import join_key, require_id
 from outbox_core.engine.model.effect import Attributes, Snapshot
+from outbox_core.errors import DefinitiveError
 from outbox_core.events.model import NewEvent, TenantEvent
+
+EVENT_FORMAT = 2
+"""Only events have this format, so that an earlier release still relays calls and signals."""
+_ESCAPED_DEL = re.compile(r"(\\\\)|\\u007f")
+"""Also matches an escaped backslash, so that the text after one is left alone."""
+
+DAMAGE = (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError, DefinitiveError)
+"""The errors that reading a damaged row can raise."""
 
 
 def event_fields(published: TenantEvent) -> dict[str, Any]:
@@ -47,3 +57,15 @@ def text_of_events(tenant_id: str) -> str:
 
 def _key(tenant_id: str) -> str:
     return join_key("#events", tenant_id)
+
+
+def encode_event(published: TenantEvent) -> str:
+    """Return the row of an event."""
+    payload = json.dumps({"format": EVENT_FORMAT, **event_fields(published)}, separators=(",", ":"))
+    # Escaped, DEL takes six bytes, which could exceed the size of a row. Other text grows at most threefold.
+    return _ESCAPED_DEL.sub(lambda found: found[1] or "\x7f", payload) if r"\u007f" in payload else payload
+
+
+def describe_event(published: TenantEvent) -> str:
+    """Say which event this is, without its data."""
+    return f"the event {published.event.event_id} of tenant {published.tenant_id}"

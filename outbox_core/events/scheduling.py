@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
 
 _PAGE = 100
 _RECHECK = timedelta(minutes=1)
 _log = logging.getLogger("outbox.schedules")
 
 
-def save_schedule(store: Store, runtime: Runtime, wanted: Schedule) -> Schedule:
+def save_schedule(store: Store, runtime: EngineRuntime, wanted: Schedule) -> Schedule:
     """Create or replace a schedule, and return it with its next occurrence. Retries after a concurrent write."""
     while True:
         stored = next(iter(store.part(MongoSchedules).find(wanted.tenant_id, wanted.schedule_id)), {})
@@ -45,7 +45,7 @@ def save_schedule(store: Store, runtime: Runtime, wanted: Schedule) -> Schedule:
             return schedule
 
 
-def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> int:
+def fire_schedules(store: Store, runtime: EngineRuntime, *, strict: bool = False) -> int:
     """Fire due schedules for up to half a sweep interval, and return how many advanced.
 
     One that fails is postponed, or with `strict` raises OutboxError.
@@ -65,7 +65,7 @@ def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> i
     return advanced
 
 
-def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
+def _fire_or_postpone(store: Store, runtime: EngineRuntime, stored: Mapping[str, Any]) -> dict[str, Any]:
     now = stored["now"]
     revision = runtime.entropy.token()
     try:
@@ -89,7 +89,7 @@ def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any])
 
 
 def _fire(
-    store: Store, runtime: Runtime, schedule: Schedule, now: datetime, repeats_until: datetime | None
+    store: Store, runtime: EngineRuntime, schedule: Schedule, now: datetime, repeats_until: datetime | None
 ) -> Schedule:
     at = schedule.next_at
     earliest = now - runtime.limits.schedule_grace

@@ -15,7 +15,6 @@ import logging
 import zlib
 from collections import defaultdict
 from dataclasses import replace
-from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import effect_label
@@ -23,33 +22,36 @@ from outbox_core.common.system import retry_transient
 from outbox_core.engine.keys.staged import EVENTS_KEY, RELAY
 from outbox_core.engine.model.chunks import packed, unpacked
 from outbox_core.engine.model.effect import NewTask
-from outbox_core.errors import DefinitiveError, TransientError
+from outbox_core.errors import TransientError
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.numbering import first_by_id, number_events, reused_event_ids, tombstone_unused_sequences
-from outbox_core.events.store.log import MongoEventLog
-from outbox_core.events.store.staged import MongoStagedEvents
-from outbox_core.tasks.sql.rows import decode_row, describe_event, encode_event
+from outbox_core.events.rows import DAMAGE, EVENT_FORMAT, decode_event, describe_event, encode_event
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.store import Stores, Tenant
     from outbox_core.events.model import Event, NewEvent
     from outbox_core.events.store.model import Allocation, StagedEvent
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.events.store.staged import MongoStagedEvents
 
 _log = logging.getLogger("outbox.relay")
 
 
-def stage_in_session(store: Tenant, runtime: Runtime, events: Sequence[NewEvent], session: object) -> None:
+def stage_in_session(store: Tenant, runtime: EngineRuntime, events: Sequence[NewEvent], session: object) -> None:
     """Stage events in the caller's open transaction. Raises as `append_in_session` does."""
+    from outbox_core.events.store.staged import MongoStagedEvents  # noqa: PLC0415
+
     with store.transactions.adopt(session) as transaction:
         store.part(MongoStagedEvents).add(staging_calls(store.tenant_id, runtime, events), transaction)
     transaction.note_staged(store.tenant_id, events)
 
 
-def stage_if_others_wait(store: Tenant, runtime: Runtime, events: Sequence[NewEvent]) -> bool:
+def stage_if_others_wait(store: Tenant, runtime: EngineRuntime, events: Sequence[NewEvent]) -> bool:
     """Stage events behind those that are staged, and return True. Otherwise nothing is written."""
+    from outbox_core.events.store.staged import MongoStagedEvents  # noqa: PLC0415
+
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     if not retry_transient(runtime.clock, deadline, store.part(MongoStagedEvents).exist):
         return False
@@ -59,7 +61,7 @@ def stage_if_others_wait(store: Tenant, runtime: Runtime, events: Sequence[NewEv
     return True
 
 
-def staging_calls(tenant_id: str, runtime: Runtime, events: Sequence[NewEvent]) -> list[NewTask]:
+def staging_calls(tenant_id: str, runtime: EngineRuntime, events: Sequence[NewEvent]) -> list[NewTask]:
     """Return the calls that hold events.
 
     Their ids are random, so that a transaction which stays open does not hold up another with the same event id.
@@ -74,11 +76,13 @@ def staging_calls(tenant_id: str, runtime: Runtime, events: Sequence[NewEvent]) 
     return calls
 
 
-def allocate_after_staged(store: Tenant, runtime: Runtime, count: int, *, direct: bool = False) -> Allocation:
+def allocate_after_staged(store: Tenant, runtime: EngineRuntime, count: int, *, direct: bool = False) -> Allocation:
     """Allocate sequence numbers above those of every event that has committed, even if it is still staged.
 
     A tenant that has never staged an event pays no command for this.
     """
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
     if not store.part(MongoEventLog).has_staged and (
         allocation := store.part(MongoEventLog).allocate_unless_staged(count, direct=direct)
     ):
@@ -87,8 +91,10 @@ def allocate_after_staged(store: Tenant, runtime: Runtime, count: int, *, direct
     return store.part(MongoEventLog).allocate(count, direct=direct)
 
 
-def relay_tenant(store: Tenant, runtime: Runtime) -> None:
+def relay_tenant(store: Tenant, runtime: EngineRuntime) -> None:
     """Move all of a tenant's staged events to its log. Raises TransientError if that takes longer than GAP_GRACE."""
+    from outbox_core.events.store.staged import MongoStagedEvents  # noqa: PLC0415
+
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     if not store.part(MongoStagedEvents).exist(to_move=True):
         return
@@ -100,7 +106,7 @@ def relay_tenant(store: Tenant, runtime: Runtime) -> None:
 class EventRelay:
     """Moves the staged events of the tenants of one store handle."""
 
-    def __init__(self, staged: MongoStagedEvents, stores: Stores, runtime: Runtime) -> None:
+    def __init__(self, staged: MongoStagedEvents, stores: Stores, runtime: EngineRuntime) -> None:
         self._staged = staged
         self._stores = stores
         self._runtime = runtime
@@ -137,6 +143,8 @@ class EventRelay:
         self, tenant_id: str, events: dict[StagedEvent, NewEvent], *, may_exist: bool
     ) -> dict[StagedEvent, NewEvent]:
         """Leave out the events whose ids are used by an earlier one. Those that are set aside also leave `events`."""
+        from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
         store = self._stores(tenant_id)
         first = first_by_id(events.values())
         stored = store.part(MongoEventLog).find(first) if may_exist else {}
@@ -183,9 +191,8 @@ class EventRelay:
 def read_staged(staged: StagedEvent) -> NewEvent | None:
     """Return the event, or None if the effect is damaged, or was written by a later release."""
     try:
-        content = decode_row(unpacked(json.loads(staged.message)["args"][1]), timedelta(0))
-    except (DefinitiveError, ValueError, TypeError, LookupError, zlib.error):
+        content = json.loads(unpacked(json.loads(staged.message)["args"][1]))
+        published = decode_event(content) if int(content["format"]) == EVENT_FORMAT else None
+    except (*DAMAGE, zlib.error):
         return None
-    if isinstance(content, TenantEvent) and content.tenant_id == staged.tenant_id:
-        return content.event
-    return None
+    return published.event if published and published.tenant_id == staged.tenant_id else None

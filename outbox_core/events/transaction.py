@@ -16,8 +16,9 @@ from outbox_core.common.wait_budget import callers_commands, reserve_pause
 from outbox_core.engine.model.flow import DEFAULT_RETRIES
 from outbox_core.engine.model.job import Finished
 from outbox_core.engine.model.outcomes import settlement
+from outbox_core.engine.model.transactions import CheckedTransaction, current_transaction
 from outbox_core.engine.run.batch_writes import note_batch_write
-from outbox_core.engine.run.running import CheckedTransaction, acting_for, assigned, current_transaction
+from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.settle.writer import settle_with
 from outbox_core.engine.workflows.ending import calls_after_outcome
 from outbox_core.errors import (
@@ -37,7 +38,6 @@ from outbox_core.events.append import (
 )
 from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
 from outbox_core.events.staged_events import allocate_after_staged, stage_in_session
-from outbox_core.events.store.log import MongoEventLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.runtime import EngineRuntime
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import NewEvent, TenantEvent
-    from outbox_core.feature_runtime import Runtime
 
 
 _T = TypeVar("_T")
@@ -71,7 +71,9 @@ class _Appends:
     unused_seqs: Sequence[int] = ()
     needs_hint: bool = False
 
-    def insert(self, runtime: Runtime, transaction: Transaction) -> None:
+    def insert(self, runtime: EngineRuntime, transaction: Transaction) -> None:
+        from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
+
         log = self.store.part(MongoEventLog)
         by_id = first_by_id(self.events)
         stored_seqs = log.find(by_id) if by_id else {}
@@ -97,7 +99,7 @@ class OutboxTransaction(CheckedTransaction):
     tenant's later events only briefly. After the commit, `published` has the sequence numbers.
     """
 
-    def __init__(self, store: Tenant, runtime: Runtime, transaction: Transaction) -> None:
+    def __init__(self, store: Tenant, runtime: EngineRuntime, transaction: Transaction) -> None:
         self._store = store
         self._runtime = runtime
         self._transaction = transaction
@@ -201,7 +203,7 @@ class OutboxTransaction(CheckedTransaction):
 
 
 @contextmanager
-def open_transaction(store: Tenant, runtime: Runtime) -> Iterator[OutboxTransaction]:
+def open_transaction(store: Tenant, runtime: EngineRuntime) -> Iterator[OutboxTransaction]:
     """Begin a transaction that task calls in the block join, with its tenant as their default."""
     with ExitStack() as afterwards, store.transactions.begin() as opened:
         transaction = OutboxTransaction(store, runtime, opened)
@@ -210,7 +212,7 @@ def open_transaction(store: Tenant, runtime: Runtime) -> Iterator[OutboxTransact
             yield transaction
 
 
-def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], within: object) -> None:
+def store_events(store: Store, runtime: EngineRuntime, events: Sequence[TenantEvent], within: object) -> None:
     """Store published events. `within` is an OutboxTransaction, a MongoDB session or None."""
     by_tenant: dict[str, list[NewEvent]] = defaultdict(list)
     for one in events:
@@ -220,7 +222,7 @@ def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], 
             _store_tenants_events(store.tenant(tenant_id), runtime, own, within)
 
 
-def _store_tenants_events(tenant: Tenant, runtime: Runtime, events: Sequence[NewEvent], within: object) -> None:
+def _store_tenants_events(tenant: Tenant, runtime: EngineRuntime, events: Sequence[NewEvent], within: object) -> None:
     if within is None:
         publish_events(tenant, runtime, events)
     elif isinstance(within, OutboxTransaction):
@@ -230,7 +232,9 @@ def _store_tenants_events(tenant: Tenant, runtime: Runtime, events: Sequence[New
         stage_in_session(tenant, runtime, events, within)
 
 
-def run_in_session(store: Tenant, runtime: Runtime, body: Callable[[OutboxTransaction], _T], session: object) -> _T:
+def run_in_session(
+    store: Tenant, runtime: EngineRuntime, body: Callable[[OutboxTransaction], _T], session: object
+) -> _T:
     """Run `body` once in a caller's transaction, which the caller commits. Raises as `append_in_session` does."""
     append_own_staged(store, runtime, session)
     with store.transactions.adopt(session) as adopted:
@@ -245,7 +249,7 @@ def run_in_session(store: Tenant, runtime: Runtime, body: Callable[[OutboxTransa
 class ConflictPauses:
     """The growing pauses between the attempts of one transaction."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: EngineRuntime) -> None:
         self._runtime = runtime
         self._deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
         self._backoff_s = _INITIAL_BACKOFF_S
@@ -262,7 +266,7 @@ class ConflictPauses:
 
 
 def run_in_transaction(
-    store: Tenant, runtime: Runtime, body: Callable[[OutboxTransaction], _T], *, is_own: bool = False
+    store: Tenant, runtime: EngineRuntime, body: Callable[[OutboxTransaction], _T], *, is_own: bool = False
 ) -> _T:
     """Run `body` in a transaction, commit its writes and appends together, and return its result.
 
@@ -291,7 +295,7 @@ def run_in_transaction(
         runtime.clock.sleep(pause_s)
 
 
-def retry_transaction(store: Tenant, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
+def retry_transaction(store: Tenant, runtime: EngineRuntime, body: Callable[[OutboxTransaction], _T]) -> _T:
     """Call `run_in_transaction`, retrying TransientError for up to GAP_GRACE.
 
     Unclear commits are retried too, so `body` must detect whether it has already committed.
@@ -311,7 +315,7 @@ class Once(Generic[_T]):
 
 def write_with_event(
     store: Tenant,
-    runtime: Runtime,
+    runtime: EngineRuntime,
     event_id: str,
     read: Callable[[Transaction], _Read],
     write: Callable[[OutboxTransaction, _Read], _T],
@@ -324,6 +328,7 @@ def write_with_event(
     more than once. Raises TransientError after retrying for GAP_GRACE; the call is safe to repeat. With a `session`,
     they run once, in its transaction.
     """
+    from outbox_core.events.store.log import MongoEventLog  # noqa: PLC0415
 
     def body(transaction: OutboxTransaction) -> Once[_T]:
         current = read(transaction.transaction)
@@ -337,7 +342,7 @@ def write_with_event(
 
 
 @contextmanager
-def claim_transaction(store: Tenant, runtime: Runtime, job: Job, limit: timedelta) -> Iterator[OutboxTransaction]:
+def claim_transaction(store: Tenant, runtime: EngineRuntime, job: Job, limit: timedelta) -> Iterator[OutboxTransaction]:
     """Open the transaction of a transactional bot or task. Raises ClaimLostError."""
     # A renewal would abort the transaction, so extend the lease for the whole run first.
     extend_lease(store, job, limit + TRANSACTIONAL_MARGIN)
@@ -352,13 +357,15 @@ def extend_lease(store: Tenant, job: Job, lease: timedelta) -> None:
         raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
 
 
-def commit_outcome(store: Tenant, runtime: Runtime, job: Job, transaction: OutboxTransaction, outcome: Outcome) -> None:
+def commit_outcome(
+    store: Tenant, runtime: EngineRuntime, job: Job, transaction: OutboxTransaction, outcome: Outcome
+) -> None:
     """Commit a transaction with the job's outcome and follow-on tasks. Raises ClaimLostError."""
     commit_outcomes(store, runtime, transaction, {job: outcome})
 
 
 def commit_outcomes(
-    store: Tenant, runtime: Runtime, transaction: OutboxTransaction, outcomes: Mapping[Job, Outcome]
+    store: Tenant, runtime: EngineRuntime, transaction: OutboxTransaction, outcomes: Mapping[Job, Outcome]
 ) -> None:
     """Like `commit_outcome`, for the jobs of a batch."""
 
@@ -383,7 +390,7 @@ def commit_outcomes(
 
 @contextmanager
 def batch_transaction(
-    store: Tenant, runtime: Runtime, jobs: Sequence[Job], limit: timedelta
+    store: Tenant, runtime: EngineRuntime, jobs: Sequence[Job], limit: timedelta
 ) -> Iterator[OutboxTransaction]:
     """Like `claim_transaction`. If one job is lost, this raises ContentionError, so that the others run again soon."""
     effect_ids = [job.effect.effect_id for job in jobs]

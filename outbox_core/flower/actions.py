@@ -23,7 +23,6 @@ from outbox_core.flower.forms import FormPage
 from outbox_core.flower.limit_pages import limit_part
 from outbox_core.flower.pages import DEAD_FILTERS, find_letters
 from outbox_core.flower.task_pages import TASK_FILTERS
-from outbox_core.handlers import registry
 from outbox_core.operations.explain.history import wait_text
 from outbox_core.operations.limits.api import longer_hold, parse_values
 from outbox_core.operations.pausing import longer_pause
@@ -31,6 +30,7 @@ from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
+from outbox_core.subscriptions.bots import registry
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.task import is_durable

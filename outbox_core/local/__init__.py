@@ -10,7 +10,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from outbox_core.boards.projectors import Projector
+from outbox_core.boards.projectors import Projector, projectors
+from outbox_core.common.handlers import Registry
 from outbox_core.common.limits import Limits
 from outbox_core.common.process import PerProcess
 from outbox_core.common.system import SystemEntropy
@@ -28,27 +29,25 @@ from outbox_core.events.following.followers import EventFollowers
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.events.staged_events import relay_tenant
 from outbox_core.events.store.undrained import MongoUndrained
-from outbox_core.feature_runtime import Runtime
-from outbox_core.handlers import Registry, observers, projectors, registry
-from outbox_core.kinds import all_kinds
 from outbox_core.local.limits import ClosedQueues
 from outbox_core.local.memory.clock import MemoryClock
 from outbox_core.local.memory.store import MemoryStore
+from outbox_core.observers.observers import observers
 from outbox_core.observers.poll import observe_lifecycle
-from outbox_core.observers.store.maintenance import MongoLifecycleMaintenance
 from outbox_core.observers.ticks import register_if_new
 from outbox_core.operations.tasks.sweeping import sweep_tasks
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
-from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.bots import Bot, registry
 from outbox_core.subscriptions.pausing import end_timed_pauses
+from outbox_core.subscriptions.runtime import Runtime
 from outbox_core.tasks.output.store.codec import OUTPUT
 from outbox_core.tasks.output.store.pages import MongoOutput
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 from outbox_core.telemetry.store import MongoMeters
 from outbox_core.telemetry.stored_meters import StoredMeters
-from outbox_core.wiring import ProcessResources
+from outbox_core.wiring import ProcessResources, all_kinds
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -127,7 +126,6 @@ class LocalOutbox(Outbox):
                 self._own_event_followers().raise_if_failed()
 
     def _settle_all(self) -> None:
-        maintenance = self.store.maintenance
         reached = dict[str, int]()
         if self.twin.has(OUTPUT):
             self.store.part(MongoOutput).sweep(_ALL_PAGES)

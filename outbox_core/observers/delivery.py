@@ -31,14 +31,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from datetime import datetime
 
-    from outbox_core.common.transactions import Transaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.common.transactions import BotTransaction, Transaction
     from outbox_core.observers.consumers import Consumer, Lease
     from outbox_core.observers.events import StreamEntry
     from outbox_core.observers.leases import ConsumerHeartbeat, KeptLease
     from outbox_core.observers.observers import Observer
+    from outbox_core.observers.runtime import ObserverRuntime
     from outbox_core.observers.store.protocols import LifecycleStore, StreamPage
-    from outbox_core.subscriptions.bots import BotTransaction
 
 
 CONTENDED = timedelta(seconds=1)
@@ -76,7 +75,12 @@ class ConsumerPoll:
     """One poll under a consumer's lease. `report` holds the result. `after_crash` is set until that is counted."""
 
     def __init__(
-        self, store: LifecycleStore, runtime: Runtime, observer: Observer, lease: Lease, heartbeat: ConsumerHeartbeat
+        self,
+        store: LifecycleStore,
+        runtime: ObserverRuntime,
+        observer: Observer,
+        lease: Lease,
+        heartbeat: ConsumerHeartbeat,
     ) -> None:
         self.store = store
         self.runtime = runtime
@@ -492,7 +496,7 @@ ObserverTransaction: TypeAlias = OutboxTransaction | PlainTransaction
 
 
 @contextmanager
-def observer_transaction(store: LifecycleStore, runtime: Runtime) -> Iterator[ObserverTransaction]:
+def observer_transaction(store: LifecycleStore, runtime: ObserverRuntime) -> Iterator[ObserverTransaction]:
     """Open a transaction, which can also append events and enqueue tasks if the store has them."""
     if not isinstance(store, MongoLifecycle):
         with store.transactions.begin() as plain:

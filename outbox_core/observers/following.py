@@ -22,7 +22,7 @@ from outbox_core.observers.observers import Observation, Reconciliation, observi
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.observers.runtime import ObserverRuntime
     from outbox_core.observers.store.protocols import LifecycleStore
 
     Watch = Callable[[Callable[[str | None], object]], Callable[[], None]]
@@ -40,7 +40,7 @@ class Follower:
     def __init__(
         self,
         store: Callable[[], LifecycleStore],
-        runtime: Runtime,
+        runtime: ObserverRuntime,
         observe: Callable[[Observation], object],
         reconcile: Callable[[Reconciliation], object],
     ) -> None:

@@ -17,14 +17,14 @@ from outbox_core.observers.consumers import IDLE_SUFFIX
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import ConsumerSnapshot, Lease
+    from outbox_core.observers.runtime import ObserverRuntime
     from outbox_core.observers.store.protocols import ConsumerStore, LifecycleStore
 
 _log = logging.getLogger("outbox.lifecycle")
 
 
-def owner_name(runtime: Runtime) -> str:
+def owner_name(runtime: ObserverRuntime) -> str:
     """The thread id excludes other threads, and lets this thread retake a lease that it failed to release."""
     return f"{runtime.worker}:{threading.get_native_id()}"
 
@@ -57,7 +57,7 @@ class KeptLease:
         """Whether it was taken, and is not known to be lost."""
         return self._held is not None
 
-    def take(self, store: LifecycleStore, runtime: Runtime) -> bool:
+    def take(self, store: LifecycleStore, runtime: ObserverRuntime) -> bool:
         """Take the lease unless another process has it. Raises TransientError."""
         self._held = None
         self._sent_at = time.monotonic()
@@ -93,7 +93,7 @@ class ConsumerHeartbeat(Heartbeat):
     `_held_until` is the monotonic time until which the lease is known to be held. No work starts after it.
     """
 
-    def __init__(self, store: LifecycleStore, runtime: Runtime, lease: Lease, sent_at: float) -> None:
+    def __init__(self, store: LifecycleStore, runtime: ObserverRuntime, lease: Lease, sent_at: float) -> None:
         self._store = store
         self._runtime = runtime
         self._lease = lease

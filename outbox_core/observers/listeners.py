@@ -15,8 +15,8 @@ from outbox_core.common.user_code import (
     reraise_shutdown,
 )
 from outbox_core.engine.run.running import acting_for
-from outbox_core.feature_runtime import LifecycleListeners
 from outbox_core.observers.observers import forbid_in_observer
+from outbox_core.observers.runtime import LifecycleListeners
 
 if TYPE_CHECKING:
     import threading

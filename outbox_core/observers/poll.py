@@ -30,17 +30,17 @@ from outbox_core.observers.leases import ConsumerHeartbeat, KeptLease, follows_c
 from outbox_core.observers.states import failure_class
 
 if TYPE_CHECKING:
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import Consumer, ConsumerSnapshot, DeliveryLetter
     from outbox_core.observers.events import LifecycleEvent
     from outbox_core.observers.observers import Observer
+    from outbox_core.observers.runtime import ObserverRuntime
     from outbox_core.observers.store.protocols import LifecycleStore
 
 _log = logging.getLogger("outbox.lifecycle")
 
 
 def observe_lifecycle(
-    store: LifecycleStore, runtime: Runtime, observer: Observer, kept: KeptLease | None = None
+    store: LifecycleStore, runtime: ObserverRuntime, observer: Observer, kept: KeptLease | None = None
 ) -> PollReport:
     """Poll one consumer for about a second. Return the result and when to poll again.
 
@@ -54,7 +54,7 @@ def observe_lifecycle(
     return report
 
 
-def _poll(store: LifecycleStore, runtime: Runtime, observer: Observer, kept: KeptLease | None) -> PollReport:
+def _poll(store: LifecycleStore, runtime: ObserverRuntime, observer: Observer, kept: KeptLease | None) -> PollReport:
     snapshot = store.consumers.look(observer.consumer_id)
     report = PollReport(tenant_id=store.tenant_id, consumer_id=observer.consumer_id, poll=Poll.IDLE)
     if snapshot.consumer is None:
@@ -103,7 +103,7 @@ def _skip_reason(consumer: Consumer, snapshot: ConsumerSnapshot, observer: Obser
     return Poll.RETRYING if retry_wait(consumer, snapshot.now) is not None else None
 
 
-def _alarm(store: LifecycleStore, runtime: Runtime, consumer: Consumer) -> None:
+def _alarm(store: LifecycleStore, runtime: ObserverRuntime, consumer: Consumer) -> None:
     prefix = f"tenant {store.tenant_id}: consumer {consumer.consumer_id}"
     message = (
         f"{prefix} is stopped: {consumer.stopped_for}; "

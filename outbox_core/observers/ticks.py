@@ -15,15 +15,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import timedelta
 
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.observers import Observer
+    from outbox_core.observers.runtime import ObserverRuntime
     from outbox_core.observers.store.protocols import LifecycleDatabase, LifecycleStore
 
 _MAX_POLLS = 1_000
 _log = logging.getLogger("outbox.lifecycle")
 
 
-def dispatch_polls(store: LifecycleDatabase, runtime: Runtime) -> int:
+def dispatch_polls(store: LifecycleDatabase, runtime: ObserverRuntime) -> int:
     """Dispatch a poll for each due consumer that has an observer in this process. Return the count.
 
     Idle consumers are deferred without a poll (L15). Workers with different observers have separate ticks.
@@ -39,7 +39,7 @@ def dispatch_polls(store: LifecycleDatabase, runtime: Runtime) -> int:
     return sum(runtime.hints.poll(tenant_id, consumer_id) for tenant_id, consumer_id in due)
 
 
-def register_missing(store: LifecycleDatabase, runtime: Runtime) -> None:
+def register_missing(store: LifecycleDatabase, runtime: ObserverRuntime) -> None:
     """For about SLICE_TIME, register the observers of all tenants where no worker was woken to do so."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     for observer in (one for one in runtime.observers if one.all_tenants):
@@ -61,7 +61,7 @@ def consumers_tick_name(consumer_ids: Iterable[str]) -> str:
     return f"consumers.{digest}"
 
 
-def wake_consumers(store: LifecycleStore, runtime: Runtime) -> int:
+def wake_consumers(store: LifecycleStore, runtime: ObserverRuntime) -> int:
     """Dispatch a poll for each of a tenant's idle consumers that has new work (L17)."""
     ids = sorted(runtime.observers.ids())
     for observer in (one for one in runtime.observers if one.all_tenants):
@@ -78,13 +78,13 @@ class Pruned:
     letters: int
 
 
-def prune_lifecycle(store: LifecycleDatabase, runtime: Runtime, what: str = "lifecycle") -> Pruned | None:
+def prune_lifecycle(store: LifecycleDatabase, runtime: ObserverRuntime, what: str = "lifecycle") -> Pruned | None:
     """Start pruning all streams, and return what this call removed, or None if another tick just did so (L13)."""
     due = store.maintenance.tick_due("prune", runtime.limits.prune_tick * TICK_SHARE)
     return prune_streams(store, runtime, Pass(what)) if due else None
 
 
-def prune_streams(store: LifecycleDatabase, runtime: Runtime, start: Pass) -> Pruned:
+def prune_streams(store: LifecycleDatabase, runtime: ObserverRuntime, start: Pass) -> Pruned:
     """Continue a pass. A consumer that registers concurrently and finds its events pruned reconciles (L12)."""
     total = Pruned(0, 0)
     limit = runtime.limits.prune_batch
@@ -99,7 +99,7 @@ def prune_streams(store: LifecycleDatabase, runtime: Runtime, start: Pass) -> Pr
     return total
 
 
-def prune_audit(store: LifecycleDatabase, runtime: Runtime, start: Pass, keep: timedelta) -> None:
+def prune_audit(store: LifecycleDatabase, runtime: ObserverRuntime, start: Pass, keep: timedelta) -> None:
     """Continue a pass over one database's audit records."""
     limit = runtime.limits.prune_batch
 
@@ -109,7 +109,7 @@ def prune_audit(store: LifecycleDatabase, runtime: Runtime, start: Pass, keep: t
     prune_tenants(runtime, start, store.maintenance.audit_tenants, prune)
 
 
-def _prune(store: LifecycleStore, runtime: Runtime, limit: int) -> Pruned:
+def _prune(store: LifecycleStore, runtime: ObserverRuntime, limit: int) -> Pruned:
     # Read consumers first, or a cursor that advances in between would be above the head and block pruning.
     consumers = store.consumers.all()
     floor = floor_of(consumers, store.stream.head())

@@ -16,9 +16,6 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.observers.observers import forbid_in_observer
-from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
-from outbox_core.operations.tasks.store.search import MongoSearch
-from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -29,11 +26,11 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.tasks.store.effects.model import EffectPage
     from outbox_core.telemetry.metrics import Activity, MetricsStore, Overview, RelayBacklog
 
@@ -84,7 +81,7 @@ class OperatorMethods(Wiring):
 
     def tenants(self, *, having: str | None = None, after: str = "") -> Iterator[str]:
         """Yield the tenants with events or tasks in order, or those `having` subscriptions, consumers or schedules."""
-        from outbox_core.operations.tasks.store.search import OWNED
+        from outbox_core.operations.tasks.store.search import OWNED, MongoSearch
 
         if having not in (None, *OWNED):
             raise InvalidInputError(f"having: {having!r:.40} must be one of {', '.join(OWNED)}")
@@ -114,6 +111,8 @@ class OperatorMethods(Wiring):
 
         Each entry has the `minute`, the counts `done` and `failed`, and the last `failures`.
         """
+        from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+
         return self.store.part(MongoMetricsStore).activity()
 
     def effects(
@@ -146,6 +145,9 @@ class OperatorMethods(Wiring):
 
     def find_effects(self, any_id: Id, tenant: Id | None = None) -> Sequence[Mapping[str, Any]]:
         """Return up to 100 effects with this effect id, event id or task id."""
+        from outbox_core.operations.tasks.store.search import MongoSearch
+        from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+
         wanted = as_id(any_id)
         if not is_event_id(wanted):
             return list(self._store_of(wanted).part(MongoAdministeredEffects).rows([wanted]).values())
@@ -162,6 +164,8 @@ class OperatorMethods(Wiring):
 
     def effect(self, effect_id: str) -> Mapping[str, Any]:
         """Return an effect, with its run record under `run`. Raises EffectNotFoundError."""
+        from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+
         return self._store_of(effect_id).part(MongoAdministeredEffects).get(effect_id)
 
     def cancel(self, effect_id: str, *, by: str, why: str) -> bool:
@@ -181,6 +185,7 @@ class OperatorMethods(Wiring):
     def _intervene(self, effect_id: str, by: str, why: str, *, cancel: bool) -> bool:
         from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
         from outbox_core.operations.tasks.lookup import recognized
+        from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
         forbid_in_observer("change an effect")
         store = self._store_of(effect_id)
@@ -204,6 +209,8 @@ class OperatorMethods(Wiring):
     @property
     def stored_metrics(self) -> MetricsStore:
         """The metrics of `main_database`."""
+        from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
+
         return self.store.part(MongoMetricsStore) if self._has_store else self.postgres.metrics
 
     @property

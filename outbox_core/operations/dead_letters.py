@@ -49,9 +49,9 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.dead_letters import DeadLetter, LetterGroup, LetterPosition
     from outbox_core.engine.model.operator_request import OperatorRequest
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import DeliveryLetter
     from outbox_core.observers.store.protocols import LifecycleStore
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 _TENANT_PAGE = 100

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.store.store import Store
     from outbox_core.engine.telemetry.task_runs import RecentRuns
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.telemetry.metrics import Overview
 
 _MINUTES = 15

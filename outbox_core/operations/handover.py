@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.retiring import Handover
+    from outbox_core.subscriptions.runtime import Runtime
 
 _PAGE = 200
 _BY = "outbox"

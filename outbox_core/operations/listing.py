@@ -240,7 +240,7 @@ class StateRange:
 
 
 def _listed_at(effect: StoredEffect) -> datetime:
-    """Return the time by which `EffectStore.page` has sorted an effect."""
+    """Return the time by which `MongoEffectStore.page` has sorted an effect."""
     match effect.state:
         case State.FAILED:
             at = effect.updated_at

@@ -9,8 +9,8 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.engine.mongo.features import lacks_index
+from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.demand import wanted_for_upkeep, wanted_processes
 from outbox_core.operations.schedules.reading import schedule_health
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.telemetry.metrics import MetricsStore, Overview
 
 _log = logging.getLogger("outbox.metrics")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.errors import OutboxError
 from outbox_core.operations.explain.history import span
-from outbox_core.operations.health.write_refusals import advice_on_workers
+from outbox_core.operations.health.store.write_probe import advice_on_workers
 from outbox_core.telemetry.metrics import RelayBacklog
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from outbox_core.tasks.sending.staged_calls import relay_staged
 if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.store.store import Store, Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.health.store.deployment import MongoRestore
+    from outbox_core.subscriptions.runtime import Runtime
 
 _MAX_STALLS = 50
 _MOMENT = timedelta(milliseconds=1)

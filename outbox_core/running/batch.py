@@ -22,8 +22,9 @@ from outbox_core.engine.model.cancellation import StopCheck
 from outbox_core.engine.model.causes import caused_by, current_cause
 from outbox_core.engine.model.flow import Placement
 from outbox_core.engine.model.outcomes import Crashed, Postponed, Rerouted, Retried
+from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.engine.run.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
-from outbox_core.engine.run.running import assigned, contended, current_transaction
+from outbox_core.engine.run.running import assigned, contended
 from outbox_core.errors import (
     BotOverstayedError,
     InvariantError,

@@ -28,6 +28,7 @@ import json
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
 
@@ -106,7 +107,7 @@ from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.display import parameters_of
 from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.ids import new_task_id
-from outbox_core.tasks.internals import publisher
+from outbox_core.tasks.internals import add_attributes, on_finalize, publisher
 from outbox_core.tasks.no_broker import has_no_broker, ordinary_call_error
 from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.redis_results import FIRST_RETRY_S, RedisResults
@@ -116,6 +117,7 @@ from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.producer import SENT_HEADERS, UNANSWERED, bounded_producer, with_producer
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.selection import can_run_stored, is_selected
+from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.sending.tags import holds_tags
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.shared_ids import writing_tenant
@@ -124,9 +126,9 @@ from outbox_core.tasks.signals.entities import send_to_entity
 from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
 from outbox_core.tasks.sql.rows import STORE_CHUNK, decode_calls
-from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.task import DurableTask, is_durable, mapped_task, outbox_of
 from outbox_core.tasks.waits import NotTakenError
+from outbox_core.workflows.api import StepAttribute
 from outbox_core.workflows.calls import end_call
 
 if TYPE_CHECKING:
@@ -162,6 +164,13 @@ class _OwnTask(DurableTask):
     def attempt(self) -> CurrentAttempt:
         """The current run."""
         return cast("CurrentAttempt", current_attempt.get())
+
+
+def extend_app(app: Any) -> None:
+    """Extend an app's sending, and give it `self.step` and these tasks."""
+    extend_sending(app)
+    add_attributes(StepAttribute())
+    on_finalize(app, partial(register_builtins, app))
 
 
 def register_builtins(app: Any) -> None:
@@ -485,6 +494,8 @@ def _delivered_by(run: ClaimedTask, signal_id: str, name: str, value: str) -> Si
 
 def _deliver(self: _OwnTask, task_id: str, signal_id: str, name: str, value: str) -> None:
     """Pass a signal to its task, once the signal's transaction has committed and the task has been called."""
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     run = self.attempt.run
     signal = _delivered_by(run, signal_id, name, value)
     store = self.app.outbox.store

@@ -29,7 +29,8 @@ from outbox_core.engine.model.outcomes import (
     Suspended,
 )
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.run.running import assigned, current_transaction
+from outbox_core.engine.model.transactions import current_transaction
+from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chord_writes import ChordKept
 from outbox_core.engine.workflows.chords import check_call, failed_parts
 from outbox_core.engine.workflows.ending import as_late_result, continuing, ending_replaced, replacing_ids

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.extending import Accepting
     from outbox_core.engine.model.job import Finished
     from outbox_core.engine.store.store import Stores
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 
 class Calls:
@@ -30,7 +30,7 @@ class Calls:
     def prepare(self, accepting: Accepting) -> None:
         """Read nothing, because the claim has returned the whole call."""
 
-    def set_policy(self, runtime: Runtime, job: Job) -> None:
+    def set_policy(self, runtime: TaskRuntime, job: Job) -> None:
         """Copy the task's retention, and the time limit of a transactional task."""
         handler = runtime.tasks.get(job.effect.name)
         kept_as = runtime.tasks.get(job.effect.trace.get(KEPT_AS, job.effect.name)) or handler
@@ -39,7 +39,7 @@ class Calls:
         if handler is not None and handler.transactional:
             job.transaction_limit = runtime.limits.transactional_time_limit
 
-    def is_batch(self, runtime: Runtime, job: Job) -> bool:
+    def is_batch(self, runtime: TaskRuntime, job: Job) -> bool:
         """Return whether the job is for a batch task. A single call of such a task is a batch too."""
         return runtime.flow(job.effect.name).batch is not None
 

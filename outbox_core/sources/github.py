@@ -12,15 +12,8 @@ from pydantic_core import from_json
 
 from outbox_core.common.ids import fitting_id
 from outbox_core.errors import ConfigurationError, InvalidInputError
-from outbox_core.sources.deliveries import (
-    CARD_KINDS,
-    COMMENT_KINDS,
-    CONCERNS_NO_CARD,
-    ITEM_KINDS,
-    Delivery,
-    Ignored,
-    named_headers,
-)
+from outbox_core.events.model import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS
+from outbox_core.sources.deliveries import CONCERNS_NO_CARD, Delivery, Ignored, named_headers
 from outbox_core.sources.github_payloads import read_item, read_payload
 
 if TYPE_CHECKING:

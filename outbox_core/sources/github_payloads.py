@@ -18,7 +18,8 @@ from outbox_core.common.limits import whole_milliseconds
 from outbox_core.common.times import Time
 from outbox_core.engine.model.effect import DELETION_ACTIONS, Snapshot
 from outbox_core.errors import InvalidInputError
-from outbox_core.sources.deliveries import CARD_KINDS, Delivery
+from outbox_core.events.model import CARD_KINDS
+from outbox_core.sources.deliveries import Delivery
 
 MAX_TITLE_CHARS = 300
 MAX_BODY_CHARS = 65_536

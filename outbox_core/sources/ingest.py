@@ -14,12 +14,13 @@ from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import write_with_event
 
 if TYPE_CHECKING:
-    from outbox_core.boards.model import Card, CardChange
+    from outbox_core.boards.model import CardChange
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.observers.cards import Card
     from outbox_core.sources.deliveries import Delivery
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,6 @@ from outbox_core.events.append import (
     traced,
 )
 from outbox_core.events.model import NewEvent, TenantEvent
-from outbox_core.events.store.schedules import MongoSchedules
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, recorded_tenant, send_once
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.events.schedules import Schedule
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.subscriptions.subscribing import NamedTask
     from outbox_core.tasks.registry import Tasks
 
@@ -59,6 +58,12 @@ def _check_transaction(runtime: Runtime, session: object) -> None:
 
 class EventMethods(TaskMethods):
     """Publishes events, and manages subscriptions and schedules."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def runtime(self) -> Runtime:
+            """An outbox's runtime also has the bots."""
 
     def publish(
         self,
@@ -301,7 +306,8 @@ class EventMethods(TaskMethods):
         return set_enabled(self.store, self.runtime, as_id(tenant), sub_id, enabled=enabled)
 
     def _check_subscription(self, tasks: Tasks, subscription: Subscription) -> None:
-        from outbox_core.subscriptions.subscribing import check_handler, unmatchable_terms  # noqa: PLC0415 - as in subscribe
+        from outbox_core.events.subscription_checks import unmatchable_terms  # noqa: PLC0415 - as in subscribe
+        from outbox_core.subscriptions.subscribing import check_handler  # noqa: PLC0415 - as in subscribe
 
         check_handler(subscription, tasks)
         for reason in unmatchable_terms(subscription, has_own_sources=True):
@@ -347,6 +353,7 @@ class EventMethods(TaskMethods):
     def schedules(self, tenant: Id) -> Sequence[Schedule]:
         """Return a tenant's readable schedules by id."""
         from outbox_core.events.schedules import Schedule  # noqa: PLC0415 - it loads cronsim
+        from outbox_core.events.store.schedules import MongoSchedules  # noqa: PLC0415
 
         found = []
         for stored in self.store.part(MongoSchedules).find(self.tenant(tenant).tenant_id):
@@ -356,6 +363,8 @@ class EventMethods(TaskMethods):
 
     def unschedule(self, tenant: Id, schedule_id: Id) -> bool:
         """Remove a schedule, and return whether it existed. An event that is already due may still be published."""
+        from outbox_core.events.store.schedules import MongoSchedules  # noqa: PLC0415
+
         check_no_transaction(self.runtime, "unschedule")
         return self.store.part(MongoSchedules).remove(
             self.tenant(tenant).tenant_id, require_id(as_id(schedule_id), "schedule id")

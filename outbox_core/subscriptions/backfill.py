@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 def give_events(  # noqa: PLR0913, PLR0917 - only a handover passes the optional ones

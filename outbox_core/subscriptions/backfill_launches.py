@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.events.model import Undecodable
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 _BACKFILL_KEYS = f"{LAUNCH_KEYS}backfill "
 

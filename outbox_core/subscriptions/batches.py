@@ -40,12 +40,12 @@ from outbox_core.subscriptions.launching import Launch, prepare_launch, promote_
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from outbox_core.common.transactions import BotTransaction
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.store.store import Stores, Tenant
-    from outbox_core.feature_runtime import Runtime
-    from outbox_core.subscriptions.bots import BotTransaction
     from outbox_core.subscriptions.launching import EventJob
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 def run_launches(stores: Stores, runtime: Runtime, jobs: Sequence[EventJob]) -> list[Outcome | None]:

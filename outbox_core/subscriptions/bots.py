@@ -4,40 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.handlers import Function, Registry, Wording, require_callable, require_name, time_limit_of
 from outbox_core.common.ids import require_id
 from outbox_core.common.payload import copy_json
+from outbox_core.engine.limits.quotas import Limit, LimitUse
 from outbox_core.engine.limits.store.holds import HoldTime, no_limit
 from outbox_core.engine.model.flow import DEFAULT_RETRIES, NO_FLOW, Flow, RetryPolicy
+from outbox_core.errors import ConfigurationError, InvalidInputError
+from outbox_core.events.model import event_argument
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import timedelta
 
-    from outbox_core.common.limits import Limits
-    from outbox_core.engine.limits.quotas import Limit
+    from outbox_core.common.limits import Duration, Limits
+    from outbox_core.common.transactions import BotTransaction
+    from outbox_core.engine.model.batches import Batch
     from outbox_core.events.model import Event
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.subscriptions.endpoints import EndpointHolds
     from outbox_core.tasks.lifespan import Lifespan
-
-
-class BotTransaction(Protocol):
-    """What a transactional bot may do inside its transaction.
-
-    `session` is MongoDB's ClientSession, which must be passed to every write, and `database` is its database. They are
-    the only driver objects that handlers receive. Both are None with the in-memory store. For an observer on
-    PostgreSQL, `session` is the psycopg connection.
-    """
-
-    @property
-    def session(self) -> Any: ...  # noqa: D102, ANN401 - see the class
-    @property
-    def database(self) -> Any: ...  # noqa: D102, ANN401 - see the class
-
-    def append(self, **event: Any) -> str:  # noqa: ANN401 - the keywords of Outbox.append
-        """Append an event that becomes visible if and only if the transaction commits. Return its id."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,6 +80,11 @@ class Bot:
         require_id(self.bot_id, "bot id")
 
     @property
+    def wording(self) -> Wording:
+        """The words for its error messages."""
+        return Wording(self.bot_id, "bot", "the run", "two bots are called")
+
+    @property
     def check_vars(self) -> Callable[[Mapping[str, Any]], None] | None:
         """Refuses the vars of a new subscription. This and the next belong to a built-in function, under any id."""
         return getattr(self.function, "outbox_check_vars", None)
@@ -107,27 +100,81 @@ class Bot:
         return min(self.time_limit or limits.effect_time_limit, ceiling)
 
 
-def event_argument(event: Event) -> dict[str, Any]:
-    """Return the event as the JSON object passed in `args_var`."""
-    attributes = event.attributes
-    return {
-        "event_id": event.event_id,
-        "seq": event.seq,
-        "source": attributes.source,
-        "type": attributes.type,
-        "action": attributes.action,
-        "subject": attributes.subject,
-        "state": attributes.snapshot.state,
-        "from_state": attributes.snapshot.from_state,
-        "labels": list(attributes.snapshot.labels),
-        "repo": attributes.snapshot.repo,
-        "author": attributes.snapshot.author,
-        "board": attributes.snapshot.board,
-        "data": copy_json(event.data),
-    }
-
-
 def launch_arguments(subscription: Subscription, event: Event) -> dict[str, Any]:
     """Return a copy of the keyword arguments for a subscription's bot."""
     event_kwarg = {subscription.args_var: event_argument(event)} if subscription.args_var else {}
     return {**copy_json(subscription.vars), **event_kwarg}
+
+
+registry = Registry[Bot]()
+
+
+def bot(  # noqa: PLR0913 - one keyword per option
+    bot_id: str,
+    *,
+    transactional: bool = False,
+    time_limit: Duration | None = None,
+    max_attempts: int | None = None,
+    backoff: Duration | Sequence[Duration] | None = None,
+    queue: str = "",
+    priority: int = 0,
+    concurrency: int | None = None,
+    rate_limit: str | float | None = None,
+    per_tenant: bool = False,
+    limit: Limit | Sequence[Limit] | None = None,
+    batch: Batch | None = None,
+    ordering_key: Callable[[Event], object] | None = None,
+    on_dead_letter: str = "block",
+) -> Callable[[Function], Function]:
+    """Register `function(run, **vars)` as a bot. It may be `async def` unless it is transactional.
+
+    A transactional bot writes only to the outbox's database, through `run.transaction`, and commits exactly once. Other
+    bots run at least once, with the same `run.effect_id` each time. `time_limit` defaults to EFFECT_TIME_LIMIT. For
+    the other options, see docs/events/bots.md. Raises ConfigurationError if the id is taken, an option is
+    invalid or the function is unsuitable, and InvalidInputError for an invalid id.
+
+    With a list as `backoff`, `max_attempts` defaults to one more than its length. If it is higher, the last delay
+    repeats. An `ordering_key` function that raises makes the effect a dead letter.
+    """
+    require_name(bot_id, "bot")
+    try:
+        _refuse_charges(limit)
+        retries = RetryPolicy.parse(max_attempts, backoff)
+        flow = Flow(
+            queue=queue,
+            priority=priority,
+            concurrency=concurrency,
+            rate_limit=rate_limit,
+            per_tenant=per_tenant,
+            limit=limit,
+            batch=batch,
+            ordering_key=ordering_key,
+            on_dead_letter=on_dead_letter,
+        )
+    except InvalidInputError as error:
+        raise ConfigurationError(f"bot {bot_id!r}: {error}") from None
+
+    def register(function: Function) -> Function:
+        handler = Bot(
+            bot_id=bot_id,
+            function=function,
+            transactional=transactional,
+            time_limit=time_limit_of(f"bot {bot_id!r}", time_limit),
+            retries=retries,
+            flow=NO_FLOW if flow == NO_FLOW else flow,
+        )
+        require_callable(handler, may_be_async=not transactional)
+        registry.add(handler)
+        return function
+
+    return register
+
+
+def _refuse_charges(option: object) -> None:
+    """Raise InvalidInputError if a bot's option `limit` needs a key or a cost for each launch, or lasts."""
+    for one in option if isinstance(option, list | tuple) else [option]:
+        if (isinstance(one, LimitUse) and one.has_charge) or (isinstance(one, Limit) and one.per_key):
+            raise InvalidInputError("limit: only a task can have per_key, key= or cost=; subscribe a task instead")
+        limit = one.limit if isinstance(one, LimitUse) else one
+        if isinstance(limit, Limit) and limit.until:
+            raise InvalidInputError("limit: only a task can have a limit with until=; subscribe a task instead")

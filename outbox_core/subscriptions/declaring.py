@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.store.store import Store
     from outbox_core.events.subscriptions import Route, Subscription
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 IN_USE = (DeclarationState.WAITING, DeclarationState.ACTIVE)
 

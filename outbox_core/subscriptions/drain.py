@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Group, Store, Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import Cursor, Head
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.matching import MatchedEvents
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.subscriptions.store.group import Undrained
 
     Materialize = Callable[[MongoEffectStore, Sequence[NewEffect], datetime, Mapping[str, Undrained]], frozenset[str]]

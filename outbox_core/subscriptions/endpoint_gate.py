@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.store import Stores
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 _SLOW_S = 4.0
 """An endpoint is slow if its last delivery took this long. That is less than the timeout of a connection."""

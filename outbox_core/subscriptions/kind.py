@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.store.store import Stores, Tenant
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 _log = logging.getLogger("outbox.slice")

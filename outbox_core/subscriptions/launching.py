@@ -60,12 +60,12 @@ from outbox_core.errors import (
     TransientError,
     UnclearCommitError,
 )
-from outbox_core.events.model import Event
+from outbox_core.events.model import Event, event_argument
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, is_for_predecessor, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
 from outbox_core.subscriptions.backfill_launches import awaits_bots_place, move_to_bots_place, next_placement
-from outbox_core.subscriptions.bots import Run, event_argument, launch_arguments
+from outbox_core.subscriptions.bots import Run, launch_arguments
 from outbox_core.subscriptions.endpoints import EndpointGoneError, EndpointHolds, NotSent, PausedMeanwhile
 from outbox_core.subscriptions.matching import placement_of
 from outbox_core.subscriptions.store.group import MongoGroup
@@ -82,15 +82,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.boards.model import Binding, Card
-    from outbox_core.common.transactions import Transaction
+    from outbox_core.boards.model import Binding
+    from outbox_core.common.transactions import BotTransaction, Transaction
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.store.store import Group, Stores, Tenant
     from outbox_core.events.model import Undecodable
-    from outbox_core.feature_runtime import Runtime
-    from outbox_core.subscriptions.bots import Bot, BotTransaction
+    from outbox_core.observers.cards import Card
+    from outbox_core.subscriptions.bots import Bot
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.tasks.lifespan import Lifespan
 
 _T = TypeVar("_T")

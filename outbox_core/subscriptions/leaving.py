@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.store.store import Store
     from outbox_core.events.store.model import Declaration
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 class LeavingGate(Gate):

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from outbox_core.events.model import LogEntry, Poison
     from outbox_core.events.store.model import Cursor
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 OBSERVATIONAL = "observational"
 MACHINE_CAUSED = "machine_caused"

@@ -17,8 +17,8 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.outcomes import CANCELLED
 from outbox_core.engine.model.repeats import RECEIPTS_OF, REPEAT, LaunchName
 from outbox_core.engine.model.states import CANCEL, RERUN, RUN_NOW, State
+from outbox_core.events.model import event_argument
 from outbox_core.events.subscriptions import mismatch
-from outbox_core.subscriptions.bots import event_argument
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from outbox_core.events.model import LogEntry
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.matching import MatchedEvents
+    from outbox_core.subscriptions.runtime import Runtime
 
 MAX_TYPES = 1_000
 """Types come from applications and their senders, so only this many are checked."""

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.launching import EventJob
+    from outbox_core.subscriptions.runtime import Runtime
 
 _GROUP = 50
 _OTHER_CODE_WAIT = timedelta(seconds=1)

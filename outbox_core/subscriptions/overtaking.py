@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.store.store import Stores
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 _OLD = timedelta(seconds=0.5)
 """A delivery that has been due for this long is taken as the start of a backlog."""

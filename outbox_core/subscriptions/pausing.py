@@ -17,7 +17,8 @@ from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.workers import default_queue
 from outbox_core.engine.pauses.scopes import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds
 from outbox_core.engine.store.store import Store
-from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, OutboxError
+from outbox_core.engine.store.workers import may_have_workers
+from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError
 from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
@@ -26,8 +27,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.store.protocols import LifecycleDatabase
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 _log = logging.getLogger("outbox.pause")
@@ -62,7 +63,7 @@ def pause_work(
     changed = _with_retries(runtime, runtime.limits.gap_grace, write)
     if changed:
         _log.warning("%s is paused by %s: %s", _label(scope), request.by, request.why)
-    if scope.kind is not PauseKind.CONSUMER and may_have_workers(store):
+    if scope.kind is not PauseKind.CONSUMER and may_have_workers(store.workers):
         runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
     return changed
 
@@ -70,14 +71,6 @@ def pause_work(
 def _label(scope: Scope) -> str:
     """A pause by name does not record whether the name is a task's or a bot's."""
     return f"task or {scope}" if scope.kind is PauseKind.BOT else str(scope)
-
-
-def may_have_workers(store: Store) -> bool:
-    """Return whether a worker may be claiming on what its last poll has read."""
-    try:
-        return any(worker.alive for worker in store.workers.all())
-    except OutboxError:
-        return True
 
 
 def _pause_consumer(store: Store | LifecycleDatabase, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
@@ -238,7 +231,7 @@ def sweep_lifted(store: Store, runtime: Runtime) -> int:
 def resumable_subscriptions(
     store: Store, runtime: Runtime, scopes: Collection[Scope] = (), *, retry_for: timedelta = _NO_RETRY
 ) -> Iterator[tuple[str, str]]:
-    """Yield (tenant id, subscription id) for each unpaused subscription with paused effects; see `PauseStore.free`."""
+    """Yield (tenant id, subscription id) for each unpaused subscription with paused effects; see `MongoPauses.free`."""
     after = ""
     while page := _with_retries(runtime, retry_for, partial(store.part(MongoPauses).holding, after, _TENANT_PAGE)):
         yield from _with_retries(

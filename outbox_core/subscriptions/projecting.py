@@ -12,8 +12,8 @@ from outbox_core.engine.run.running import acting_for, attempt, outcome_from_exc
 if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Outcome
     from outbox_core.events.model import Event
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.launching import EventJob
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 def check_projection(runtime: Runtime, job: EventJob) -> Outcome | None:

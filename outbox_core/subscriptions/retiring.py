@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Store
     from outbox_core.events.model import Event
     from outbox_core.events.store.model import Declaration
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 _SILENT_GRACE = 2 * RECORD_INTERVAL
 """The time that a silent worker gets to report again. After an outage of MongoDB, every worker's report is old."""

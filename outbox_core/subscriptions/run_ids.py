@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.common.checks import Checks
     from outbox_core.events.model import Event, NewEvent
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 def check_run_id(runtime: Runtime, event: NewEvent) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 _TIME_RESOLUTION_S = 0.001
 

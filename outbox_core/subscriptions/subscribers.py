@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.launching import ExecutionContext
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 class Launched(NamedTuple):

@@ -3,24 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, replace
-from difflib import get_close_matches
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
-from outbox_core.boards.model import CARD_TYPE
 from outbox_core.common.ids import ALL_TENANTS, task_bot_id
-from outbox_core.common.limits import MAX_SUBSCRIPTION_BYTES, MAX_VARS_BYTES
-from outbox_core.common.payload import require_json
 from outbox_core.common.user_code import signature_of
-from outbox_core.engine.model.effect import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
 from outbox_core.events.staged_events import relay_tenant
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
-from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
-from outbox_core.handlers import registry
-from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
+from outbox_core.events.subscription_checks import require_storable
+from outbox_core.events.subscriptions import DIRECT, EDITABLE, Match, Subscription, differences
+from outbox_core.subscriptions.bots import registry
 from outbox_core.subscriptions.pausing import release_paused, resumable_subscriptions
 from outbox_core.subscriptions.shared import start_time, store_to_change
 from outbox_core.subscriptions.store.declarations import MongoDeclarations
@@ -35,29 +29,15 @@ from outbox_core.subscriptions.webhooks import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Mapping
 
     from outbox_core.engine.store.store import Store, Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Bot
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.tasks.registry import Tasks
 
-SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
-"""The prefix of a Standard Webhooks signing secret."""
-
-_SOURCES = (BOARD, FORGE, APP, CLOUDEVENTS, SCHEDULE)
-_UNRESTRICTED = {APP, CLOUDEVENTS, SCHEDULE}
-"""Sources whose events may have any type and state."""
-
-_CARD_STATES = ("open", "closed", "merged")
-"""The states of an issue and of a pull request."""
-
-_IN_COLUMNS = (CARD_TYPE, *ITEM_KINDS)
-"""Event types whose state is a column name, which can be any string."""
 
 _DOTTED_NAME = re.compile(r"\w+(\.\w+)+")
-_MODES = (DIRECT, BOARD_MODE)
-_TYPES_OF = {BOARD: (*CARD_KINDS, *_IN_COLUMNS), FORGE: (*COMMENT_KINDS, ISSUE_SIDE_KIND)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,35 +187,6 @@ def _insert(subscriptions: MongoSubscriptions, rule: Subscription) -> Added:
     return Added(existing, fresh=False)
 
 
-def require_storable(subscription: Subscription) -> None:
-    """Raise InvalidInputError if the subscription cannot be stored, exceeds a limit or contains a secret."""
-    require_json(dict(subscription.vars), "vars", MAX_VARS_BYTES)
-    strings = {name: getattr(subscription, name) for name in ("repo", "mode", "args_var", "origin", "created_by")}
-    document = {**strings, "match": asdict(subscription.match), "consume_labels": subscription.consume_labels}
-    require_json(document, f"subscription {subscription.sub_id}", MAX_SUBSCRIPTION_BYTES)
-    for name, value in subscription.vars.items():
-        if any(SECRET_PREFIX in text for text in _strings_in(value)):
-            raise InvalidInputError(
-                f"vars: {name} contains a secret ({SECRET_PREFIX}…), but subscriptions are stored in plain text; "
-                "put the secret into OUTBOX_WEBHOOK_SECRETS and give its name, or use webhook_sender"
-            )
-
-
-def _strings_in(value: Any) -> Iterator[str]:  # noqa: ANN401 - a value of a JSON object
-    match value:
-        case str():
-            yield value
-        case Mapping():
-            for key, inner in value.items():
-                yield key
-                yield from _strings_in(inner)
-        case list() | tuple():
-            for inner in value:
-                yield from _strings_in(inner)
-        case _:
-            pass
-
-
 def update_subscription(
     store: Store,
     runtime: Runtime,
@@ -314,57 +265,3 @@ def unsubscribe(store: Store, runtime: Runtime, tenant: str, sub_id: str) -> boo
     subscriptions.free_ordering_keys(sub_id)  # Even if it is missing: an earlier call may have died here.
     end_automatic_pause(store, runtime, tenant, sub_id)
     return existed
-
-
-def unmatchable_terms(subscription: Subscription, *, has_own_sources: bool = False) -> tuple[str, ...]:
-    """Return a reason for each term that no event source can match.
-
-    With `has_own_sources`, an unknown source is taken for the application's, unless it differs only in its case.
-    """
-    return tuple(_reasons(subscription, has_own_sources=has_own_sources))
-
-
-def _reasons(subscription: Subscription, *, has_own_sources: bool) -> Iterator[str]:
-    match = subscription.match
-    if subscription.mode not in _MODES:
-        yield f"mode {subscription.mode!r} is unknown; use {' or '.join(_MODES)}"
-    for name in match.__slots__:
-        if any(not value.strip() for value in getattr(match, name)):
-            yield f"{name} contains an empty string"
-    for term in (subscription.repo, *(term for name in match.__slots__ for term in getattr(match, name))):
-        if term.strip() not in {term, ""}:
-            yield f"the term {term!r} has surrounding white space (did you mean {term.strip()!r}?)"
-    for name in match.types:
-        if "*" in name:
-            yield f"the type {name!r} is not a pattern; list each type, or none to match all"
-    unknown = [source for source in match.sources if source not in _SOURCES]
-    for source in unknown:
-        if has_own_sources and source.lower() not in _SOURCES:
-            continue
-        problem = f"unknown source {source!r}{_suggestion(source, _SOURCES)}"
-        built_in = ", ".join(_SOURCES)
-        yield f"{problem}: use a built-in source ({built_in}), or publish your events with source={source!r}"
-    if not unknown:
-        yield from _outside_of_sources(match)
-    if subscription.repo and match.repos and subscription.repo.casefold() not in map(str.casefold, match.repos):
-        yield f"repo is {subscription.repo!r} but repos does not include it"
-
-
-def _outside_of_sources(match: Match) -> Iterator[str]:
-    """Yield a reason for each type or state that the selected sources never produce."""
-    if not match.sources or _UNRESTRICTED & set(match.sources):
-        return
-    valid_types = [name for source in match.sources for name in _TYPES_OF[source]]
-    for name in match.types:
-        if name not in valid_types:
-            yield f"no type {name!r} comes from {' or '.join(match.sources)}{_suggestion(name, valid_types)}"
-    if BOARD in match.sources and (not match.types or set(match.types) & set(_IN_COLUMNS)):
-        return
-    for state in match.subject_states:
-        if state not in _CARD_STATES:
-            yield f"no card has the state {state!r}{_suggestion(state, _CARD_STATES)}"
-
-
-def _suggestion(word: str, choices: Iterable[str]) -> str:
-    closest = get_close_matches(word, list(choices), n=1)
-    return f" (did you mean {closest[0]}?)" if closest else ""

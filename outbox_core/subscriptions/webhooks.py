@@ -23,9 +23,9 @@ from outbox_core.tasks.store.results import MongoResults
 if TYPE_CHECKING:
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.store.store import Store, Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Bot
     from outbox_core.subscriptions.endpoints import EndpointGoneError
+    from outbox_core.subscriptions.runtime import Runtime
 
 _EARLIER_DELIVERY_WAIT = timedelta(seconds=10)
 _AFTER_REFUSALS = RetryPolicy(backoff=timedelta(seconds=1))

@@ -64,8 +64,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.store.store import Stores, Tenant
     from outbox_core.engine.workflows.steps import FailedSteps
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.registry import TaskHandler
+    from outbox_core.tasks.runtime import TaskRuntime
 
 UNKNOWN = "outbox.unknown"
 """The built-in task that drops a revoked or expired call whose own task this process lacks."""
@@ -74,7 +74,7 @@ _MAX_CLAIMS_TO_LEAVE = 8
 """A new call with more claims is not left to newer workers. They may keep returning it, if their `on` has changed."""
 
 
-def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
+def check_task(runtime: TaskRuntime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
     """Return the outcome of a task that must not run here and now, or None to pass it to its handler."""
     effect = job.effect
     handler = handler_of(runtime, job)
@@ -92,7 +92,7 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
     return _check_place(runtime, handler, job) or (_check_version(runtime, handler, job) if has_versions else None)
 
 
-def _check_version(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted | PassedOver | None:
+def _check_version(runtime: TaskRuntime, handler: TaskHandler, job: Job) -> Rerouted | PassedOver | None:
     """Return the outcome of a call that other workers must run, or that is in the queue of another version."""
     effect = job.effect
     queue = effect.queue
@@ -115,7 +115,7 @@ def _check_version(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted
     return Rerouted(Placement(str(queue.named(runtime.default_queue).of_version(effect.name, wanted)), effect.rank))
 
 
-def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted | Failed | None:
+def _check_place(runtime: TaskRuntime, handler: TaskHandler, job: Job) -> Rerouted | Failed | None:
     """Return the outcome of a call that is in the wrong stored queue. Marks a job that must first complete its call."""
     effect = job.effect
     has_permit = bool(effect.queue.key) and not effect.queue.is_left
@@ -136,7 +136,7 @@ def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted |
     return _check_permits(runtime, handler.flow, job, has_permit=has_permit)
 
 
-def _check_permits(runtime: Runtime, flow: Flow, job: Job, *, has_permit: bool) -> Rerouted | Failed | None:
+def _check_permits(runtime: TaskRuntime, flow: Flow, job: Job, *, has_permit: bool) -> Rerouted | Failed | None:
     """A call lacks permits if its sender did not know the limits, a worker has left it, or an operator retried it."""
     effect = job.effect
     call = cast("StoredCall", effect.call)
@@ -151,7 +151,7 @@ def _check_permits(runtime: Runtime, flow: Flow, job: Job, *, has_permit: bool) 
     return to_limits(runtime, flow, effect)
 
 
-def to_limits(runtime: Runtime, flow: Flow, effect: Effect, charges: Charges = ()) -> Rerouted:
+def to_limits(runtime: TaskRuntime, flow: Flow, effect: Effect, charges: Charges = ()) -> Rerouted:
     """Return the outcome that moves a call to the stored queue in which it waits for permits."""
     queue = flow.separate_queue(runtime.named_queue(str(effect.queue.shared)), effect.name)
     permit = cast("StoredCall", effect.call).lasting_permit
@@ -174,7 +174,7 @@ def needs_keys(handler: TaskHandler, effect: Effect) -> bool:
     return handler.has_keys or must_not_block
 
 
-def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
+def run_task(stores: Stores, runtime: TaskRuntime, job: Job) -> Outcome:
     """Run a task that has passed `check_task`."""
     handler = handler_of(runtime, job)
     if handler is None:
@@ -190,7 +190,7 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
         return handler.give_keys(run) if job.gives_keys else handler.run(run)
 
 
-def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence[Outcome]:
+def run_tasks(stores: Stores, runtime: TaskRuntime, jobs: Sequence[Job]) -> Sequence[Outcome]:
     """Run the jobs of a batch, which have passed `check_task`."""
     if jobs[0].gives_keys or jobs[0].gives_charges:
         return [run_task(stores, runtime, jobs[0])]
@@ -206,7 +206,7 @@ def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence
         return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])
 
 
-def handler_of(runtime: Runtime, job: Job) -> TaskHandler | None:
+def handler_of(runtime: TaskRuntime, job: Job) -> TaskHandler | None:
     """Return the handler of a task. If this process lacks it, a revoked or expired call gets that of UNKNOWN."""
     handler = runtime.tasks.get(job.effect.name)
     if handler is None and drop_reason(job.effect, job.now()):
@@ -221,7 +221,7 @@ def _unknown(name: str) -> PassedOver:
 class ClaimedTask:
     """One run of a claimed task."""
 
-    def __init__(self, stores: Stores, runtime: Runtime, job: Job) -> None:
+    def __init__(self, stores: Stores, runtime: TaskRuntime, job: Job) -> None:
         self._stores = stores
         self.runtime = runtime
         self.job = job

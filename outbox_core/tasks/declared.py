@@ -8,8 +8,8 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import ALL_TENANTS, task_bot_id
 from outbox_core.common.user_code import signature_of
 from outbox_core.errors import ConfigurationError, InvalidInputError
+from outbox_core.events.subscription_checks import require_storable, unmatchable_terms
 from outbox_core.events.subscriptions import TASK_ORIGIN, Match, Subscription
-from outbox_core.subscriptions.subscribing import require_storable, unmatchable_terms
 
 if TYPE_CHECKING:
     from outbox_core.common.checks import Checks

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 
 detached: ContextVar[bool] = ContextVar("outbox_detached", default=False)
@@ -25,7 +25,7 @@ detached: ContextVar[bool] = ContextVar("outbox_detached", default=False)
 class AfterCommit:
     """A transaction whose database has no table of calls. `defer` takes rows, and stores them after the commit."""
 
-    defer: Callable[[Store, Runtime, Sequence[str]], None]
+    defer: Callable[[Store, TaskRuntime, Sequence[str]], None]
 
 
 class Framework:

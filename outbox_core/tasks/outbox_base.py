@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from outbox_core.engine.store.store import Store, Tenant
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
     from outbox_core.tasks.sql.receipts import Receipts
     from outbox_core.tasks.sql.rows import SqlCalls
     from outbox_core.tasks.sql.waiting_rows import WaitingRows
@@ -33,7 +33,7 @@ class OutboxBase(ABC):
 
     @property
     @abstractmethod
-    def runtime(self) -> Runtime:
+    def runtime(self) -> TaskRuntime:
         """This process's clock, hints, handler registries and limits."""
 
     @property

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import task_bot_id, task_key
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import ACCUMULATE, DISCARDED_CALL, FAIL_CANVAS, MAP, PUBLISH, STARMAP
-from outbox_core.engine.model.workers import belongs_to_sender, queue_of_service_with
+from outbox_core.engine.model.workers import queue_of_service_with
+from outbox_core.engine.store.workers import belongs_to_sender
 from outbox_core.engine.workflows.ending import END_CANVAS, STORE_RESULT, STORE_REVOKED, WRITE_RESULT
 from outbox_core.engine.workflows.places import Place, stored_place
 from outbox_core.tasks.sql.merged import COPY_RESULT
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import Effect, StoredCall
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 NEED_THEIR_APP = frozenset(
     {PUBLISH, FAIL_CANVAS, END_CANVAS, STORE_RESULT, STORE_REVOKED, WRITE_RESULT, COPY_RESULT, MAP, STARMAP, ACCUMULATE}
@@ -30,7 +31,7 @@ NEED_THEIR_APP = frozenset(
 """`outbox.chord_end` is not listed, because it finds its service itself, once it has decoded the chord's body."""
 
 
-def queue_of_owner(store: Store, runtime: Runtime, effect: Effect) -> str:
+def queue_of_owner(store: Store, runtime: TaskRuntime, effect: Effect) -> str:
     """Return the default queue of the other service that must run an effect, or "". May raise TransientError."""
     if effect.queue.name or effect.default_queue == runtime.default_queue:
         return ""

@@ -14,7 +14,6 @@ from outbox_core.common.background import OutboxThread
 from outbox_core.common.process import PerProcess
 from outbox_core.common.times import real_monotonic
 from outbox_core.tasks.origins import current_origin, origin
-from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.engine.workflows.steps import Answer
+    from outbox_core.tasks.store.results import MongoResults
 
 
 _ROUND_S = 0.05
@@ -44,7 +44,7 @@ class Needs:
 
 
 class Fetched:
-    """What a round has read, with the reading methods of a `ResultStore`. Anything else is read on demand."""
+    """What a round has read, with the reading methods of a `MongoResults`. Anything else is read on demand."""
 
     def __init__(self, store: MongoResults) -> None:
         self._store = store
@@ -174,6 +174,8 @@ class ResultPoller:
 
 def poller_of(outbox: Any) -> ResultPoller:
     """Return this process's poller for an outbox."""
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     pollers: PerProcess[ResultPoller] | None = vars(outbox).get("result_pollers")
     if pollers is None:
         pollers = vars(outbox).setdefault(

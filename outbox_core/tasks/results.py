@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from celery import states
 from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeoutError
-from celery.result import ResultSet
+from celery.result import ResultSet, result_from_tuple
 from kombu.exceptions import EncodeError
 
 from outbox_core.common.check_catalogue import Check
@@ -40,10 +40,9 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.display import BASE64
 from outbox_core.tasks.internals import KeyValueHooks, is_awaited
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
-from outbox_core.tasks.sending.watches import watch_of
+from outbox_core.tasks.sending.watches import mark_result, watch_of
 from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts, receipt_keys
-from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
@@ -54,6 +53,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_values import StoredValue
     from outbox_core.tasks.current import CurrentAttempt
+    from outbox_core.tasks.store.results import MongoResults
 
     Meta = dict[str, Any]
 
@@ -121,6 +121,8 @@ class OutboxBackend(KeyValueHooks):
 
     @property
     def _store(self) -> MongoResults:
+        from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
         results: MongoResults = self._outbox.store.part(MongoResults)
         return results
 
@@ -541,3 +543,14 @@ def _text(payload: str | bytes, max_bytes: int = MAX_TASK_RESULT_BYTES) -> str:
 
 def _payload(text: str) -> str | bytes:
     return base64.b64decode(text.removeprefix(BASE64)) if text.startswith(BASE64) else text
+
+
+def restored_result(app: Any, recorded: Any) -> Any:
+    """Return the `AsyncResult` or `GroupResult` that a record stands for."""
+    ids, tenants, duplicate = recorded
+    result = result_from_tuple(ids, app)
+    bind_to_tenants(result, tenants)
+    result.duplicate = duplicate and True
+    if isinstance(duplicate, str):  # The error of a call that was dropped.
+        mark_result(result, is_duplicate=True, error=duplicate)
+    return result

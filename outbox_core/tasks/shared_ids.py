@@ -21,7 +21,6 @@ from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import forget_read_states
-from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.threads import check_thread_lookup
 
 if TYPE_CHECKING:
@@ -75,6 +74,8 @@ class TenantGuard(Backend):
         An error is returned as a failure, because a wait also decodes others' results. Only a named tenant's chosen id
         costs a read.
         """
+        from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
         task_id, writer = str(meta.get("task_id")), meta.pop(TENANT, None)
         if isinstance(meta.get("traceback"), str) and (marked := _MARKED.fullmatch(meta["traceback"])):
             meta["traceback"], writer = marked[1] or None, marked[2]

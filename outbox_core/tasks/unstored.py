@@ -10,7 +10,6 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.model import Progress
 from outbox_core.tasks.output.planned import read_planned
-from outbox_core.tasks.output.store.pages import MongoOutput
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.uncommitted import MadeCall, recent_calls
 from outbox_core.tasks.sql.rows import text_of_call
@@ -73,6 +72,8 @@ def find_unstored(  # noqa: PLR0911 - one for each place
 
 
 def _planned(store: Store, task_id: str, tenant_id: str | None) -> Unstored | None:
+    from outbox_core.tasks.output.store.pages import MongoOutput  # noqa: PLC0415
+
     with store.part(MongoOutput).reading() as reads:
         by_tenant = read_planned(reads, {task_id}).get(task_id, {})
         owners = [one for one, state in by_tenant.items() if tenant_id in {None, one} and state != Progress.SUCCEEDED]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from outbox_core.common.payload import is_number
 from outbox_core.common.pickles import with_newer_fields
@@ -230,3 +230,15 @@ class MetricsStore(MeterWrites, Protocol):
         Effects are counted using only indexes. Reads that grow with the number of tenants are bounded.
         Without `backlog`, the `BACKLOG_FIGURES` need not be read.
         """
+
+
+def active_alarm_of(alarm: str, document: Mapping[str, Any], target: Target | None = None) -> ActiveAlarm:
+    """Decode a stored alarm condition."""
+    since = document.get("since")
+    return ActiveAlarm(
+        alarm=alarm,
+        subject=str(document.get("subject", "")),
+        text=str(document.get("text", "")),
+        target=target,
+        since=since if isinstance(since, datetime) else None,
+    )

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError
-from outbox_core.handlers import bot
-from outbox_core.subscriptions.bots import event_argument
-from outbox_core.subscriptions.subscribing import SECRET_PREFIX
+from outbox_core.events.model import event_argument
+from outbox_core.events.subscription_checks import SECRET_PREFIX
+from outbox_core.subscriptions.bots import bot
 from outbox_core.webhook.configuration import current_settings
 from outbox_core.webhook.connections import Proxy
 from outbox_core.webhook.secrets import Lookup, look_up, require_lookup, takes_lifespan, with_lifespan

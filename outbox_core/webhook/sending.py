@@ -25,8 +25,8 @@ from standardwebhooks import Webhook
 
 from outbox_core.common.limits import http_date
 from outbox_core.errors import DefinitiveError, OutboxError, RetryLater
+from outbox_core.events.subscription_checks import SECRET_PREFIX
 from outbox_core.subscriptions.endpoints import EndpointGoneError
-from outbox_core.subscriptions.subscribing import SECRET_PREFIX
 from outbox_core.webhook.connections import Proxy, TimedBackend, TunnelBackend, resolved_by, ssl_context
 from outbox_core.webhook.keepalive import Connection, idle_connections
 

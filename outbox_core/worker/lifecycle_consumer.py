@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Self
 from outbox_core.common.background import OutboxThread
 from outbox_core.common.ids import Id, as_id
 from outbox_core.errors import ConfigurationError, OutboxError
-from outbox_core.handlers import observers
 from outbox_core.observers.consumers import Poll, PollReport
 from outbox_core.observers.leases import KeptLease
-from outbox_core.observers.observers import Observer
+from outbox_core.observers.observers import Observer, observers
 from outbox_core.observers.poll import observe_lifecycle
 
 if TYPE_CHECKING:

@@ -18,7 +18,8 @@ from outbox_core.common.ids import join_key
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import Suspended
-from outbox_core.engine.run.running import assigned, current_transaction
+from outbox_core.engine.model.transactions import current_transaction
+from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.paths import place_of_step
 from outbox_core.engine.workflows.steps import BODY, BRANCH, MAX_ENTRIES, Wait, Workflow, wait_target
 from outbox_core.engine.workflows.store.pages import with_pages

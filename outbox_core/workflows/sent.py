@@ -26,16 +26,16 @@ from weakref import ref
 
 from celery import Task
 from celery.canvas import Signature
-from celery.result import ResultBase, result_from_tuple
+from celery.result import ResultBase
 from kombu.utils.encoding import safe_repr
 
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.chunks import packed, unpacked
 from outbox_core.errors import DefinitiveError
 from outbox_core.tasks.outbox_base import OutboxBase
-from outbox_core.tasks.results import bind_to_tenants, bound_tenants
+from outbox_core.tasks.results import bound_tenants
 from outbox_core.tasks.sending.block import current_batch
-from outbox_core.tasks.sending.watches import mark_result, watch_of
+from outbox_core.tasks.sending.watches import watch_of
 from outbox_core.tasks.signals.answer import Answer
 from outbox_core.tasks.values.errors import decode_error, encode_error
 from outbox_core.tasks.values.hashing import short_hash
@@ -138,17 +138,6 @@ def _as_json(result: Any) -> str:
     elif isinstance(result, Answer):
         result = result.as_record()
     return json.dumps(result, default=astuple, separators=(",", ":"))
-
-
-def restored_result(app: Any, recorded: Any) -> Any:
-    """Return the `AsyncResult` or `GroupResult` that a record stands for."""
-    ids, tenants, duplicate = recorded
-    result = result_from_tuple(ids, app)
-    bind_to_tenants(result, tenants)
-    result.duplicate = duplicate and True
-    if isinstance(duplicate, str):  # The error of a call that was dropped.
-        mark_result(result, is_duplicate=True, error=duplicate)
-    return result
 
 
 class SentCalls:

@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from outbox_core.common.system import Clock
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 
-def with_time_limit(function: Callable[..., Any], seconds: float, runtime: Runtime) -> Callable[..., Any]:
+def with_time_limit(function: Callable[..., Any], seconds: float, runtime: TaskRuntime) -> Callable[..., Any]:
     """Wrap a function so that it raises SoftTimeLimitExceeded. In a thread, it must check `is_cancelled` for that."""
 
     async def await_result(check: _StepCheck, start: Callable[[], Awaitable[Any]]) -> Any:
@@ -98,7 +98,7 @@ def _cancelling(first_s: float, period_s: float) -> Iterator[None]:
             task.uncancel()
 
 
-def _interrupting(runtime: Runtime, seconds: float, of_run: StopCheck) -> AbstractContextManager[object]:
+def _interrupting(runtime: TaskRuntime, seconds: float, of_run: StopCheck) -> AbstractContextManager[object]:
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
         return runtime.interrupt.repeating(timedelta(seconds=seconds), SoftTimeLimitExceeded)
@@ -115,7 +115,7 @@ def _interrupting(runtime: Runtime, seconds: float, of_run: StopCheck) -> Abstra
 class _StepCheck(StopCheck):
     """Answers `is_cancelled` for the run, and for the step's limit."""
 
-    def __init__(self, runtime: Runtime, seconds: float) -> None:
+    def __init__(self, runtime: TaskRuntime, seconds: float) -> None:
         super().__init__(runtime.clock, soft=timedelta(seconds=seconds))
         self.of_run = current_check.get() or StopCheck(runtime.clock)
         self._has_seen_limit = False

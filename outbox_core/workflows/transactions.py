@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Tenant
     from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
     from outbox_core.workflows.log import StepLog
 
 _logger = logging.getLogger("outbox.run")
@@ -83,7 +83,7 @@ def before_transaction(log: StepLog, *, is_quick: bool = False) -> None:
 
 
 @contextmanager
-def transacting(log: StepLog | EagerLog, step: StoredStep) -> Iterator[tuple[Tenant, Runtime]]:
+def transacting(log: StepLog | EagerLog, step: StoredStep) -> Iterator[tuple[Tenant, TaskRuntime]]:
     """Yield the store in which to begin a step's transaction, and the runtime.
 
     The run ends if the fence has refused the step, or if the transaction must be tried again later.

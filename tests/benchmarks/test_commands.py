@@ -9,7 +9,7 @@ import pytest
 from benchmarks.cases.commands import counted
 from benchmarks.outbox_contestant import OutboxContestant
 from benchmarks.rounds import Running, Tally
-from outbox_core.handlers import registry
+from outbox_core.subscriptions.bots import registry
 
 if TYPE_CHECKING:
     from pathlib import Path

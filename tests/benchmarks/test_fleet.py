@@ -5,7 +5,7 @@ import pytest
 from benchmarks.cases.fleet import IDLE_WORKERS, MODES, divided, fleet, idle, lone_event, steady
 from benchmarks.fleet_app import QUEUES
 from benchmarks.targets import ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS, TASK_COMMANDS
-from outbox_core.handlers import registry
+from outbox_core.subscriptions.bots import registry
 
 # Load from other tests would stretch a run, and so add background commands to each job.
 pytestmark = pytest.mark.soak

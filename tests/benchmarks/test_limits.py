@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.bench import Bench
 from benchmarks.keys_pool import Keys, deployment
-from outbox_core.handlers import registry
+from outbox_core.subscriptions.bots import registry
 
 pytestmark = pytest.mark.soak
 

@@ -5,7 +5,7 @@ import pytest
 from benchmarks.bench import Bench
 from benchmarks.cases.steps import beside_temporal, commands
 from benchmarks.peers.inside import STEPS
-from outbox_core.handlers import registry
+from outbox_core.subscriptions.bots import registry
 
 
 @pytest.mark.long

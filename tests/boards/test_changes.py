@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.boards.model import Card, CardChange, apply_change
+from outbox_core.boards.model import CardChange, apply_change
+from outbox_core.observers.cards import Card
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)

@@ -5,9 +5,8 @@ from contextlib import closing
 import pytest
 
 from outbox_core import Limit
-from outbox_core.handlers import observers
 from outbox_core.observers.consumers import Start
-from outbox_core.observers.observers import Observer
+from outbox_core.observers.observers import Observer, observers
 from outbox_core.outbox import Outbox
 from tests.checks.installed import doctors_checks, installed
 from tests.checks.overrides import OPERATOR, define, override

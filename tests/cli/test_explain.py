@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from click.testing import CliRunner
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.cli import outbox
 from outbox_core.common.limits import Limits
@@ -18,6 +17,7 @@ from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.observers.cards import Card
 from outbox_core.operations.explain import explain
 from outbox_core.operations.explain.model import (
     AttemptSummary,

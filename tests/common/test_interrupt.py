@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 
     from outbox_core.dev import EmbeddedMongo
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Run
+    from outbox_core.subscriptions.runtime import Runtime
 
 LIMIT = timedelta(milliseconds=300)
 

@@ -29,11 +29,10 @@ from outbox_core.cli import outbox as cli
 from outbox_core.cli.options import parse_time
 from outbox_core.errors import SubscriptionNotFoundError
 from outbox_core.events.store.log import MongoEventLog
-from outbox_core.handlers import registry
 from outbox_core.local import LocalOutbox
 from outbox_core.sources.files import _items, read_lines
 from outbox_core.sources.github import read_delivery
-from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.bots import Bot, registry
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.deliveries import EXAMPLES, deliveries_of, issue_payload
 

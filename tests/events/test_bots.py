@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.boards.projectors import Projector
+from outbox_core.boards.projectors import Projector, projector, projectors
+from outbox_core.common.handlers import Registry, load_bots
 from outbox_core.common.limits import Limits
 from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
-from outbox_core.handlers import Registry, bot, load_bots, projector, projectors, registry
-from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.bots import Bot, bot, registry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

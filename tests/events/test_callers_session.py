@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.append import Appended
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.on_mongo import MongoHarness
 
 GRACE = timedelta(seconds=31)

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import EventConflictError, InvalidInputError, TransientError
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
+from outbox_core.observers.cards import Card
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.subscriptions.drain import Step, drain_tenant
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions

@@ -20,10 +20,9 @@ from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.append import append_events
 from outbox_core.events.store.log import MongoEventLog
-from outbox_core.handlers import registry
 from outbox_core.observers.consumers import Start
 from outbox_core.observers.poll import observe_lifecycle
-from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.bots import Bot, registry
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.examples import new_event, subscription

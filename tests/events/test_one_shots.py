@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.boards.model import Binding, Board
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key, projection_key
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import InvalidInputError
+from outbox_core.observers.cards import Card
 from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import claim, subscription

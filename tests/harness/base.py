@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.engine.store.store import Store, Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Bot
+    from outbox_core.subscriptions.runtime import Runtime
 
 ACME, OTHER = "acme", "other"
 

@@ -11,9 +11,9 @@ from outbox_core.boards.projectors import Projector
 from outbox_core.boards.store.observed import ObservedCards, observed_cards
 from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.store.store import Store, Tenant
-from outbox_core.feature_runtime import Runtime
-from outbox_core.kinds import all_kinds
 from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.runtime import Runtime
+from outbox_core.wiring import all_kinds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

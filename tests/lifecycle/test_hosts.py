@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core import LifecycleConsumer, Observation, Observer, Outbox
+from outbox_core.common.handlers import Registry
 from outbox_core.common.limits import Limits
 from outbox_core.errors import ConfigurationError
-from outbox_core.handlers import Registry, observer
 from outbox_core.observers.consumers import Poll, Start
+from outbox_core.observers.observers import longest_limit, observer
 from outbox_core.observers.poll import observe_lifecycle
 from outbox_core.observers.ticks import dispatch_polls
 from tests.harness.examples import said
@@ -162,9 +163,9 @@ def test_an_observer_that_may_take_longer_than_the_deployment_allows_is_refused_
     known, limits = Registry(), Limits(max_time_limit=timedelta(minutes=10))
     known.add(Observer(consumer_id="short", function=observe, start=Start.BEGINNING))
     known.check(limits)
-    assert known.longest_limit(limits) == limits.effect_time_limit
+    assert longest_limit(known, limits) == limits.effect_time_limit
     known.add(Observer(consumer_id="cache", function=observe, start=Start.LATEST, reconcile=observe))
-    assert known.longest_limit(limits) == timedelta(minutes=10)
+    assert longest_limit(known, limits) == timedelta(minutes=10)
     known.add(Observer(consumer_id="long", function=observe, start=Start.BEGINNING, time_limit=timedelta(minutes=11)))
     with pytest.raises(ConfigurationError, match=r"observer 'long': time_limit 11m is above MAX_TIME_LIMIT \(10m\)"):
         known.check(limits)

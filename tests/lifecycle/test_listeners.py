@@ -22,7 +22,7 @@ from tests.simulation.observing import Cache, cursor, delete, observer, put_card
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 BOUND = timedelta(milliseconds=300)
 UNREACHED_BOUND = timedelta(minutes=1)

@@ -10,11 +10,11 @@ import pytest
 
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.errors import TransientError
-from outbox_core.feature_runtime import LifecycleListeners
 from outbox_core.observers.api import Consumers
 from outbox_core.observers.consumers import Poll
 from outbox_core.observers.delivery import RECONCILING
 from outbox_core.observers.poll import ConsumerHeartbeat, observe_lifecycle
+from outbox_core.observers.runtime import LifecycleListeners
 from outbox_core.worker.lifecycle_consumer import LifecycleConsumer
 from tests.harness.base import ACME
 from tests.harness.examples import said
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.events import LifecycleEvent
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
 
 

@@ -22,8 +22,8 @@ from tests.simulation.observing import Cache, cursor, delete, observer, poll_to_
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.observers import Observer
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
 
 

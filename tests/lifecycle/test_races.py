@@ -20,9 +20,9 @@ from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.store.store import Store
-from outbox_core.feature_runtime import LifecycleListeners, Runtime
 from outbox_core.observers.consumers import Poll, Start
 from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.runtime import LifecycleListeners
 from outbox_core.observers.ticks import prune_lifecycle
 from tests.harness.base import ACME
 from tests.harness.lifecycle import tell_many
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from outbox_core.dev import EmbeddedMongo
     from outbox_core.engine.store.store import Tenant
     from outbox_core.observers.events import LifecycleEvent
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 

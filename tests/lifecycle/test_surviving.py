@@ -11,9 +11,9 @@ import pytest
 from outbox_core import LifecycleConsumer, Observer, Outbox, Start
 from outbox_core.common.limits import Limits
 from outbox_core.engine.run.running import current_tenant
-from outbox_core.handlers import observers
 from outbox_core.observers.consumers import Poll
 from outbox_core.observers.delivery import ConsumerPoll
+from outbox_core.observers.observers import observers
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.harness.surroundings import as_observed

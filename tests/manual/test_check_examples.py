@@ -9,7 +9,7 @@ from celery import Task
 
 from outbox_core import Batch, Match, StrictModeError, install, observer
 from outbox_core.common.check_catalogue import Check, Response
-from outbox_core.handlers import observers
+from outbox_core.observers.observers import observers
 from outbox_core.operations.health.doctor import Doctor
 from outbox_core.settings import Settings
 from outbox_core.tasks import results

@@ -26,7 +26,7 @@ SUBSCRIBE = "from shop.orders import outbox, subscribe; outbox.ensure_schema(); 
 
 WORK = """
 from shop.orders import outbox
-from outbox_core.handlers import load_bots
+from outbox_core.common.handlers import load_bots
 load_bots(outbox.settings.bots)
 outbox.drain_tenant("acme")
 outbox.run_slice("acme")

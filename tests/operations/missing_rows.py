@@ -3,8 +3,8 @@
 from collections import Counter
 
 from outbox_core.engine.model.operator_request import OperatorRequest
-from outbox_core.feature_runtime import Runtime
 from outbox_core.subscriptions.bots import Run
+from outbox_core.subscriptions.runtime import Runtime
 from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import Harness
 from tests.harness.examples import subscription

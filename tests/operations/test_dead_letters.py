@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.engine.model.dead_letters import (
@@ -29,6 +28,7 @@ from outbox_core.errors import (
     TransientError,
     UnstorableRowError,
 )
+from outbox_core.observers.cards import Card
 from outbox_core.observers.poll import observe_lifecycle
 from outbox_core.operations.dead_letters import (
     DeadLetters,
@@ -55,8 +55,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Run
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
 
 

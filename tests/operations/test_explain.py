@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.pauses.scopes import Pause, PauseKind, Scope
@@ -24,6 +23,7 @@ from outbox_core.errors import (
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.store.model import JOURNAL_ITEMS
 from outbox_core.events.subscriptions import Term
+from outbox_core.observers.cards import Card
 from outbox_core.operations.explain import explain
 from outbox_core.operations.explain.model import (
     CardExplanation,
@@ -45,8 +45,8 @@ from tests.simulation.play import append, drain, drain_whole, run_whole
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.explain.model import SubscriptionMatch
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
 
 pytestmark = pytest.mark.promise("O02")

@@ -13,12 +13,12 @@ import pytest
 
 import outbox_core.local
 from outbox_core import Outbox, RetryLater, bot, projector
+from outbox_core.boards.projectors import projectors
 from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxError
 from outbox_core.events.store.log import MongoEventLog
-from outbox_core.handlers import projectors, registry
 from outbox_core.local import LocalOutbox, choose_bots
 from outbox_core.local.memory.clock import MemoryClock
-from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.bots import Bot, registry
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.boards.model import Binding, Board
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.errors import DefinitiveError
 from outbox_core.events.store.log import MongoEventLog
+from outbox_core.observers.cards import Card
 from outbox_core.subscriptions.drain import Step, drain_tenant
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription
@@ -19,8 +20,8 @@ from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Run
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Document, Harness
 
 OVERSIZED = ["x" * 1_000] * 20

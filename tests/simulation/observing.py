@@ -6,8 +6,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
+from outbox_core.observers.cards import Card
 from outbox_core.observers.consumers import Poll, PollReport, Start
 from outbox_core.observers.observers import Observation, Observer, Reconciliation
 from outbox_core.observers.poll import observe_lifecycle
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
 
 

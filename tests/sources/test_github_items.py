@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from outbox_core.boards.model import Card, CardChange, apply_change
+from outbox_core.boards.model import CardChange, apply_change
 from outbox_core.errors import InvalidInputError
+from outbox_core.observers.cards import Card
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.github import read_delivery
 

@@ -14,10 +14,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outbox_core.boards.model import Card, apply_change
+from outbox_core.boards.model import apply_change
 from outbox_core.engine.model.effect import BOARD, FORGE
 from outbox_core.errors import ConfigurationError, InvalidInputError
-from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS, Delivery, Ignored
+from outbox_core.events.model import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS
+from outbox_core.observers.cards import Card
+from outbox_core.sources.deliveries import Delivery, Ignored
 from outbox_core.sources.files import MAX_ERRORS, read_lines, tally
 from outbox_core.sources.github import read_delivery
 from outbox_core.sources.github_payloads import MAX_BODY_CHARS, MAX_DATA_BYTES, MAX_LABELS

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
+from outbox_core.common.handlers import Registry
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.engine.model.effect import BOARD, FORGE
@@ -22,9 +22,9 @@ from outbox_core.errors import CardNotFoundError, ContentionError, DefinitiveErr
 from outbox_core.events.model import Event
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import Match, Subscription
-from outbox_core.handlers import Registry
 from outbox_core.local.memory.clock import MemoryClock
 from outbox_core.local.memory.store import MemoryStore
+from outbox_core.observers.cards import Card
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.files import read_lines
 from outbox_core.sources.github import read_delivery
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 TENANT = "acme"
 MONGO_ONLY = pytest.mark.parametrize("place", ["mongo"], indirect=True)

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from outbox_core.engine.model.effect import Attributes, Snapshot
+from outbox_core.events.subscription_checks import unmatchable_terms
 from outbox_core.events.subscriptions import Match, Subscription, mismatch
-from outbox_core.subscriptions.subscribing import unmatchable_terms
 
 
 def rule(**given: Any) -> Subscription:

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
-from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.observers.consumers import Lease, Start
 from outbox_core.observers.events import UnreadableEvent
+from outbox_core.observers.store.stream import MongoLifecycleStream
 from tests.harness.examples import said
 from tests.harness.lifecycle import deletion
 from tests.harness.surroundings import as_observed
@@ -71,7 +71,7 @@ class LifecycleLockstep(TwoStores):
             store = one.store.tenant(tenant)
             with store.transactions.begin() as transaction:
                 event = as_observed(store).stream.append(deletion(self.told), transaction)
-                store.part(MongoAuditLog).record(event, "ann", "why", transaction)
+                store.part(MongoLifecycleStream).audit(event, "ann", "why", transaction)
                 if commits:
                     transaction.commit()
                 return event

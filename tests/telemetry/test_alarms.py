@@ -19,7 +19,7 @@ from tests.harness.examples import subscription
 from tests.simulation.play import append, drain, drain_whole, rows_of
 
 if TYPE_CHECKING:
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
 
 pytestmark = pytest.mark.promise("O04")

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from opentelemetry.sdk.trace import ReadableSpan
 
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Run
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 

@@ -8,8 +8,9 @@ import pytest
 from outbox_core import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.append import new_event
 from outbox_core.events.model import TenantEvent
+from outbox_core.events.rows import encode_event
 from outbox_core.tasks.sql.relay import store_rows
-from outbox_core.tasks.sql.rows import SqlRow, encode_event
+from outbox_core.tasks.sql.rows import SqlRow
 
 pytestmark = pytest.mark.promise("E71")
 

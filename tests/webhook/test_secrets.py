@@ -12,9 +12,11 @@ from celery import Celery
 from pydantic import SecretStr
 from standardwebhooks import Webhook
 
-from outbox_core import ConfigurationError, DefinitiveError, InvalidInputError, RetryLater, handlers, install
+from outbox_core import ConfigurationError, DefinitiveError, InvalidInputError, RetryLater, install
+from outbox_core.common.handlers import Registry
 from outbox_core.errors import BotOverstayedError
 from outbox_core.operations.deliveries import subscription_detail
+from outbox_core.subscriptions import bots
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import NotDeliveredError, webhook_sender
@@ -193,9 +195,9 @@ def test_anything_but_a_function_of_two_arguments_is_refused(lookup):
 
 
 def test_a_sender_with_a_name_is_registered_with_its_options(monkeypatch):
-    monkeypatch.setattr(handlers, "registry", handlers.Registry())
+    monkeypatch.setattr(bots, "registry", Registry())
     sender = webhook_sender(name="customers", secrets=lambda *_: OLD, queue="hooks", max_attempts=3)
-    registered = handlers.registry.get("customers")
+    registered = bots.registry.get("customers")
     assert (registered.function, registered.flow.queue, registered.retries.max_attempts) == (sender, "hooks", 3)
     with pytest.raises(ConfigurationError, match="pass name= too, or give queue to bot"):
         webhook_sender(secrets=lambda *_: OLD, queue="hooks")

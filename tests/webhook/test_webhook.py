@@ -18,10 +18,11 @@ from standardwebhooks import Webhook
 
 import outbox_core.webhook
 from outbox_core import Outbox
+from outbox_core.common.handlers import load_bots
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.events.append import append_events, new_event
-from outbox_core.handlers import load_bots, registry
+from outbox_core.subscriptions.bots import registry
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.webhook import sending
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Document, Harness
 
 pytestmark = pytest.mark.quick

@@ -27,16 +27,14 @@ if TYPE_CHECKING:
     from bson.raw_bson import RawBSONDocument
     from pymongo.collection import Collection
 
-    from outbox_core.boards.model import Binding, Board, Card
+    from outbox_core.boards.model import Binding, Board
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.store.store import Tenant
+    from outbox_core.observers.cards import Card
 
 
 class MongoBoards:
-    """Every call may raise TransientError.
-
-    The BoardStore in the boards collection.
-    """
+    """Every call may raise TransientError."""
 
     def __init__(self, tenant: Tenant) -> None:
         self._tenant = tenant.tenant_id
@@ -86,10 +84,7 @@ class MongoBoards:
 
 
 class MongoCards:
-    """Every call may raise TransientError.
-
-    The CardStore in board_cards.
-    """
+    """Every call may raise TransientError."""
 
     def __init__(self, tenant: Tenant) -> None:
         self._tenant = tenant.tenant_id

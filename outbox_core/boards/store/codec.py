@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from outbox_core.boards.model import Binding, Board, Card, LabelChange
+from outbox_core.boards.model import Binding, Board
 from outbox_core.common.times import Time
 from outbox_core.engine.mongo.decoding import StoredDocument, Text, Whole, why_invalid
 from outbox_core.errors import DefinitiveError
+from outbox_core.observers.cards import Card, LabelChange
 
 
 class StoredBinding(StoredDocument):

@@ -15,9 +15,9 @@ from outbox_core.observers.store.stream import MongoLifecycleStream
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from outbox_core.boards.model import Card
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.store.store import Store, Tenant
+    from outbox_core.observers.cards import Card
     from outbox_core.observers.events import LifecycleEvent
 
 
@@ -59,4 +59,5 @@ class ObservedCards:
         self.maintenance = store.part(MongoLifecycleMaintenance)
 
     def tenant(self, tenant_id: str) -> MongoLifecycle:
+        """Return a tenant's handle."""
         return observed_cards(self.store.tenant(tenant_id))

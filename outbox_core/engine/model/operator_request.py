@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
 _MAX_BY_CHARS = 200
 
-_MAX_WHY_CHARS = 300
-
 MAX_WHY_CHARS = 300
 """Maximum stored length of an operator's reason or a consumer's stop reason."""
 
@@ -55,7 +53,7 @@ def operator_request(by: object, why: object, operation: str) -> OperatorRequest
     """Build a request, with secrets masked. Raises InvalidInputError unless `by` and `why` are each one line."""
     return OperatorRequest(
         by=_require_line(by, "by", _MAX_BY_CHARS, "the operator's name"),
-        why=_require_line(why, "why", _MAX_WHY_CHARS, "the reason"),
+        why=_require_line(why, "why", MAX_WHY_CHARS, "the reason"),
         operation=require_id(operation, "operation"),
     )
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.model.transactions import CheckedTransaction, current_transaction
 from outbox_core.engine.mongo.errors import is_in_store
 from outbox_core.engine.mongo.internals import before_async_writes
 from outbox_core.engine.run.batch_writes import note_batch_write
 from outbox_core.engine.run.replaying import refuse_replayed_write
-from outbox_core.engine.run.running import CheckedTransaction, current_transaction
 from outbox_core.engine.telemetry.context import log_context
 from outbox_core.errors import StrictModeError
 

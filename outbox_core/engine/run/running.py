@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from outbox_core.common.ids import RANDOM_UUID
 from outbox_core.common.redaction import redact_text
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from datetime import datetime
 
-    from outbox_core.common.checks import Checks
     from outbox_core.common.system import SoftLimit
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.job import Job
@@ -36,23 +35,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
-class CheckedTransaction:
-    """A transaction that the outbox has opened for the application's code, whose writes are checked."""
-
-    @property
-    def session(self) -> Any:  # noqa: ANN401 - the driver's type
-        """The driver's session, or None in memory."""
-        raise NotImplementedError
-
-    @property
-    def checks(self) -> Checks:
-        """The app's response to failed checks."""
-        raise NotImplementedError
-
-
 current_tenant: ContextVar[str] = ContextVar("outbox_tenant", default=DEFAULT_TENANT)
-current_transaction: ContextVar[object] = ContextVar("outbox_transaction", default=None)
-"""The current transaction: an OutboxTransaction, a list that contains a caller's session, or None."""
 
 current_launch: ContextVar[Effect | None] = ContextVar("outbox_launch", default=None)
 """The effect of the running bot."""

@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from bson import ObjectId
 
-from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.ids import join_key
 from outbox_core.engine.mongo.client import server_now
 from outbox_core.engine.mongo.documents import decode, raw
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.audit_codec import audit_document, decode_audit
+from outbox_core.engine.store.effects_codec import AUDIT
 from outbox_core.errors import ContentionError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -24,41 +25,16 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.store.audit_codec import AuditRecord
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.observers.events import LifecycleEvent
 
-AUDIT = "run_audit"
 _AT_ONCE = 1_000
 
 
 class MongoAuditLog:
-    """Immutable records in run_audit. Every call may raise TransientError.
-
-    The AuditLog in MongoDB.
-    """
+    """Immutable records in run_audit. Every call may raise TransientError."""
 
     def __init__(self, tenant: Tenant) -> None:
         self._tenant = tenant.tenant_id
         self._audit = tenant.database[AUDIT]
-
-    def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
-        """Record a change in the transaction, with the event type as its code.
-
-        Raises ContentionError if another writer has already recorded the event.
-        """
-        require_own(self._tenant, event.tenant_id, "an event")
-        detail: dict[str, str | int] = {"event_id": event.event_id, "sequence": event.sequence}
-        if not write_audit(
-            transaction,
-            self._tenant,
-            key=event.event_id,
-            code=event.event_type,
-            subject=event.task_id,
-            at=event.occurred_at,
-            by=by,
-            why=why,
-            detail=detail,
-        ):
-            raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
 
     def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction, **detail: str) -> None:
         """Record an operator's request in the transaction, unless that operation has been recorded."""

@@ -51,7 +51,7 @@ class EffectCollections:
         entropy: Entropy,
         others: Sequence[str] = (),
     ) -> None:
-        """Create a store for `tenant_id`. The methods of `EffectWriter` also cover the tenants in `others`."""
+        """Create a store for `tenant_id`. The methods that use `_tenants` also cover those in `others`."""
         self._tenant = tenant_id
         self._others = others
         self._tenants: str | dict[str, Any] = {"$in": [tenant_id, *others]} if others else tenant_id

@@ -43,7 +43,7 @@ def unlisted_chunks(
 
 
 class ChunkWrites(EffectCollections):
-    """The methods of `EffectStore` for chunks.
+    """The methods for chunks.
 
     Chunks are written outside any transaction, so that two calls with the same chunk do not conflict.
     """

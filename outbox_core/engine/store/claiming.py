@@ -92,7 +92,7 @@ def _split_at_tie(chosen: Sequence[Any], candidates: Sequence[Mapping[str, Any]]
 
 
 class Claiming(EffectCollections):
-    """The methods of `EffectStore` that claim and release effects."""
+    """The methods that claim and release effects."""
 
     def claim_due(  # noqa: PLR0913 - as in the protocol
         self,

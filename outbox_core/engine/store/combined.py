@@ -35,7 +35,7 @@ _NOT_REVOKED = {"revoked": {"$ne": True}}
 
 
 class CombinedWrites(OutcomeWrites):
-    """The methods of `EffectWriter` that store outcomes, insert calls and resume waiting callers together."""
+    """The methods that store outcomes, insert calls and resume waiting callers together."""
 
     def suspended_tasks(self, effect_ids: Collection[str]) -> Mapping[str, SuspendedTask]:
         """Return the given tasks that are pending and have steps, omitting revoked, unique and malformed ones."""

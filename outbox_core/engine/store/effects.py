@@ -74,9 +74,10 @@ class MongoEffectStore(
     UndoWrites,
     Chords,
 ):
-    """The methods of `EffectStore` that also work across a group of tenants.
+    """The store of one tenant's effects and run records, which it keeps consistent with each other.
 
-    An `EffectStore` for one tenant, or an `EffectWriter` for several.
+    Every write by id filters on effect id, tenant, `claim_id` and state. The methods that insert, claim and settle
+    effects also work for a group of tenants. Every call may raise TransientError.
     """
 
     def enqueue(

@@ -27,10 +27,7 @@ if TYPE_CHECKING:
 
 
 class MongoLeases:
-    """The store's methods for the leases of all tenants. Each may raise TransientError.
-
-    A `LeaseStore` on MongoDB.
-    """
+    """The store's methods for the leases of all tenants. Each may raise TransientError."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database

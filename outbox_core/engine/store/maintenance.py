@@ -21,15 +21,14 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import TOLERANT, estimated_now, is_stand_in, server_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
-from outbox_core.engine.store.audit import AUDIT
 from outbox_core.engine.store.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.engine.store.due_queues import DueQueues, distinct_values
-from outbox_core.engine.store.effects_codec import EFFECTS, revocation_times, revocations_filter
+from outbox_core.engine.store.effects_codec import AUDIT, EFFECTS, revocation_times, revocations_filter
 from outbox_core.engine.store.leases import MongoLeases
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED, UNDO_MISSED, deadline_passed
 from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
+from outbox_core.engine.workflows.pages import is_page
 from outbox_core.engine.workflows.store.chords_codec import CHORDS
-from outbox_core.engine.workflows.store.pages import is_page
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -43,10 +42,7 @@ _CACHE_SIZE_KEPT_S = 60.0
 
 
 class MongoMaintenance:
-    """Every call may raise TransientError. Pages of tenants are in ascending order after `after`.
-
-    The Maintenance operations in MongoDB.
-    """
+    """Every call may raise TransientError. Pages of tenants are in ascending order after `after`."""
 
     def __init__(self, database: Database[dict[str, Any]], limits: Limits) -> None:
         self._database = database
@@ -56,9 +52,11 @@ class MongoMaintenance:
         self.leases = MongoLeases(database)
 
     def now(self) -> datetime:
+        """Return the server time."""
         return server_now(self._database)
 
     def estimated_now(self) -> datetime:
+        """Return the server time, up to one round trip early. It usually needs no command."""
         return estimated_now(self._database)
 
     def cache_bytes(self) -> int | None:
@@ -78,6 +76,7 @@ class MongoMaintenance:
         return self._cache_bytes
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
+        """Take the tick of this name if it is due by the server's clock, and set the next one `interval` ahead."""
         ahead = int(interval.total_seconds() * 1000)
         # $$NOW is the start time of the command. Another beat process may have recorded a tick since then.
         reach = ahead + int(self._limits.op_timeout.total_seconds() * 1000)

@@ -50,7 +50,7 @@ _MARKS = ["revoked", "has_undo"]
 
 
 class OutcomeWrites(EffectCollections):
-    """The methods of `EffectStore` that settle effects, in batches or inside a transaction."""
+    """The methods that settle effects, in batches or inside a transaction."""
 
     def settle_claims(self, claims: Claims, *, had_conflict: bool = False, workflows: Sequence[str] = ()) -> Settled:
         """Store the outcomes of claimed effects: first the run records, then the effects' new states.

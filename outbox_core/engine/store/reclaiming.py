@@ -49,7 +49,7 @@ _MAX_TRIALS = 32
 
 
 class Reclaiming(EffectCollections):
-    """The methods of `EffectStore` that renew leases, reclaim effects and record which workers were asked to stop."""
+    """The methods that renew leases, reclaim effects and record which workers were asked to stop."""
 
     def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
         """Renew the leases of any number of claims in one command, as `renew` does. Locked effects are skipped."""
@@ -161,7 +161,7 @@ class Reclaiming(EffectCollections):
     def _spared(self, expired: Sequence[Mapping[str, Any]], stopped_workers: Collection[str]) -> Sequence[Any]:
         """Return the ids of the expired effects whose reclaim uses no attempt, because their worker ends their runs.
 
-        Some workers end a run themselves when they cannot renew its lease; see `LeaseStore.record_ends`.
+        Some workers end a run themselves when they cannot renew its lease; see `MongoLeases.record_ends`.
         """
         workers = list({stored_text(effect, "claimed_by") for effect in expired}.difference(stopped_workers))
         try:

@@ -87,7 +87,7 @@ _REVOKE_ROUNDS = 3
 
 
 class RelativeWrites(EffectCollections):
-    """The methods of `EffectStore` for a task and the tasks that it waits for or was replaced by."""
+    """The methods for a task and the tasks that it waits for or was replaced by."""
 
     def relatives(
         self, task_ids: Sequence[str], transaction: Transaction | None = None, *, with_message: bool = False

@@ -23,7 +23,7 @@ _MAX_TRIALS = 1_000
 
 
 class Revocations(EffectCollections):
-    """The methods of `EffectWriter` that read stored revocations and detect uncommitted calls."""
+    """The methods that read stored revocations and detect uncommitted calls."""
 
     def revocation_times(self, effect_ids: Collection[str]) -> Mapping[str, datetime]:
         """Return the time of the latest revocation of each of these tasks, omitting any that were never revoked."""

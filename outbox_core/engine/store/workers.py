@@ -10,13 +10,13 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.model.workers import CODE_FIELDS
+from outbox_core.engine.model.workers import CODE_FIELDS, service_has_task
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.engine.store.workers_codec import WORKERS, decode_workers, report_update
-from outbox_core.errors import AccessDeniedError
+from outbox_core.errors import AccessDeniedError, OutboxError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -32,10 +32,7 @@ _SAMPLES = (3, 1_000)
 
 
 class MongoWorkers:
-    """The store of the workers' reports. Its methods may raise TransientError.
-
-    A `WorkerStore` on MongoDB.
-    """
+    """The store of the workers' reports. Its methods may raise TransientError."""
 
     def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
         self._clock = clock
@@ -103,3 +100,26 @@ class MongoWorkers:
         effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
         with translated():
             return list(effects.aggregate(stages, hint={"$natural": -1}, batchSize=sample + 1))
+
+
+def may_have_workers(workers: MongoWorkers) -> bool:
+    """Return whether a worker may be claiming on what its last poll has read."""
+    try:
+        return any(worker.alive for worker in workers.all())
+    except OutboxError:
+        return True
+
+
+def only_default_queue(store: MongoWorkers) -> str:
+    """Return the queue that the API, JSON and metrics call "", or "" if services have different default queues."""
+    first, *others = store.default_queues() or ["celery"]
+    return "" if others else first
+
+
+def belongs_to_sender(store: MongoWorkers, name: str, senders_queue: str, own_queue: str) -> bool:
+    """Return whether a call is meant for the workers of its sender's service, and not for this process's.
+
+    For example, the service `shop` calls `send_invoice`, and a worker of `billing` reads the call. It belongs to `shop`
+    if the two have different default queues, and the workers of `shop` have the task.
+    """
+    return senders_queue not in {"", own_queue} and service_has_task(store.recent(), senders_queue, name)

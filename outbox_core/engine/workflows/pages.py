@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import split_key
+from outbox_core.engine.model.chunks import LARGE
 from outbox_core.engine.workflows.steps import PageRange
 
 if TYPE_CHECKING:
@@ -24,6 +26,9 @@ PAGE_BYTES = 100_000
 
 Ranges = tuple[tuple[int, tuple[PageRange, ...]], ...]
 """New values of `StoredStep.pages`, each with the position of its step."""
+
+PAGE_PREFIX = f"{LARGE}-page-"
+"""With this word in a step, an erasure by search knows that it cannot search the task."""
 
 
 def is_enough_for_page(count: int, size: int) -> bool:
@@ -86,3 +91,8 @@ def ranges_before(listed: Mapping[int, tuple[PageRange, ...]], end: int) -> Rang
         for at, ranges in listed.items()
         if at < end and any(one.last >= end for one in ranges)
     )
+
+
+def is_page(chunk_id: str) -> bool:
+    """Return whether a chunk is a page."""
+    return split_key(chunk_id)[-1].startswith(PAGE_PREFIX)

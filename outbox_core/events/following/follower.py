@@ -17,8 +17,8 @@ from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.user_code import catchable, log_failure, require_finished
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.running import acting_for
+from outbox_core.events.model import event_argument
 from outbox_core.events.subscriptions import Subscription, mismatch
-from outbox_core.subscriptions.bots import event_argument
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

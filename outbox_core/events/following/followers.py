@@ -14,9 +14,10 @@ from outbox_core.errors import OutboxError
 from outbox_core.events.following.reader import STALL_S, Audience, Reader
 from outbox_core.events.following.shared_thread import SharedThread, start_thread
 from outbox_core.events.following.unrelayed import UnrelayedCheck
+from outbox_core.events.store.feed import MongoEventFeed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from outbox_core.common.system import Clock
     from outbox_core.engine.store.store import Store
@@ -39,10 +40,14 @@ class EventFollowers:
         self,
         store: Callable[[], Store],
         clock: Clock,
-        waiting: Sequence[WaitingRows] = (),
+        in_sql: WaitingRows | None = None,
         *,
         is_manual: bool = False,
     ) -> None:
+        """With `in_sql`, which reads the events that wait in PostgreSQL, it reports those that nothing relays."""
+        waiting = (
+            [lambda tenant_ids, limit: store().part(MongoEventFeed).staged(tenant_ids, limit), in_sql] if in_sql else []
+        )
         self.is_manual = is_manual
         self._reader = Reader(store, clock)
         self._checks = [UnrelayedCheck(read, lambda: self._audience) for read in waiting]

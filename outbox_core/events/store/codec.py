@@ -262,6 +262,7 @@ class StoredMatch(StoredDocument):
     labels: list[str] = []
 
     def to_domain(self) -> Match:
+        """Return the match."""
         return Match(**{name: tuple(terms) for name, terms in self})
 
 
@@ -277,6 +278,7 @@ class StoredPredecessor(StoredDocument):
     keeps_events: bool = True
 
     def to_domain(self) -> Predecessor:
+        """Return the predecessor."""
         values = {name: value.to_domain() if isinstance(value, StoredMatch) else value for name, value in self}
         return Predecessor(**values)  # type: ignore[arg-type]  # The fields have the same names.
 

@@ -37,7 +37,7 @@ _HORIZON_SEQS = 100_000
 class MongoEventFeed:
     """Where `tenant_ids` is None, a call reads all tenants. Every call may raise TransientError, and none writes.
 
-    An `EventFeed` on MongoDB. It also works before the schema is applied, as an application may start first.
+    It also works before the schema is applied, as an application may start first.
     """
 
     def __init__(self, store: Store) -> None:

@@ -10,10 +10,13 @@ from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import FILL_TIME, MAX_COMMAND_ROWS, MAX_EVENT_BATCH
+from outbox_core.engine.model.causes import is_batch_source
 from outbox_core.engine.model.effect import BOARD
 from outbox_core.engine.mongo.decoding import document_id, why_invalid
 from outbox_core.engine.mongo.documents import decode, decode_leniently, raw, whole_number
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import Rejection, insert_all, upserted
 from outbox_core.engine.mongo.locks import can_insert
 from outbox_core.engine.mongo.transactions import collection_in, session_of
@@ -65,8 +68,6 @@ class MongoEventLog:
     """One consistency boundary: the counter, its undrained flag and the events.
 
     Any call may raise TransientError and still have taken effect.
-
-    The EventLog in event_sequences and board_events.
     """
 
     def __init__(self, tenant: Tenant) -> None:
@@ -75,6 +76,7 @@ class MongoEventLog:
         self._sequences = tenant.database["event_sequences"]
         self._events = tenant.database["board_events"]
         self.has_staged = False
+        """Whether this handle has learned that the tenant stages events."""
 
     def allocate(self, count: int, *, direct: bool = False) -> Allocation:
         """Allocate `count` sequence numbers and set the undrained flag in one write, outside any transaction.
@@ -259,6 +261,28 @@ class MongoEventLog:
             )
         return flagged.modified_count == 1
 
+    def add_batch(self, sources: set[str], batch: str) -> None:
+        """Record that a batch has had the data of these events, and of the events of these earlier batches.
+
+        Until the index is built, a batch of other batches' calls reads all of the tenant's events.
+        """
+        earlier = sorted(filter(is_batch_source, sources))
+        event_keys = sources.difference(earlier)
+        update = [{"$set": {"batches": {"$setUnion": [{"$ifNull": ["$batches", []]}, {"$literal": [batch]}]}}}]
+        if event_keys:
+            with translated():
+                self._events.update_many(
+                    {"_id": {"$in": list(event_keys)}, "tenant_id": self._tenant}, update, hint=BY_ID
+                )
+        if not earlier:
+            return
+        of_batches = {"tenant_id": self._tenant, "batches": {"$in": earlier, "$exists": True}}
+        with UnlessIndexIsPending(), translated():
+            self._events.update_many(of_batches, update, hint="by_batch")
+            return
+        with translated():
+            self._events.update_many(of_batches, update, hint="by_event_id")
+
 
 def allocating(tenant_id: str, count: int, noted_in: str = "") -> dict[str, Any]:
     """Return the fields that allocate sequence numbers in a tenant's counter, and may note them in one of its lists."""
@@ -322,10 +346,7 @@ def decode_entry(document: RawBSONDocument) -> LogEntry | None:
 
 
 class MongoDrainProgress:
-    """One consistency boundary: the cursor and its journal. Every call may raise TransientError.
-
-    The DrainProgress in trigger_cursors and drain_journal.
-    """
+    """One consistency boundary: the cursor and its journal. Every call may raise TransientError."""
 
     def __init__(self, tenant: Tenant) -> None:
         self._tenant = tenant.tenant_id

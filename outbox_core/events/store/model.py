@@ -97,7 +97,7 @@ class JournalEntry:
     the entry on it, so only committed batches have one. Entries move to the journal in groups, which saves a durable
     write per batch. An entry that a failover orphaned is not in the chain of `follows`.
 
-    `rules` names the subscription set used (`SubscriptionStore.remembered`), and `boards` lists the bound boards that
+    `rules` names the subscription set used (`MongoSubscriptions.remembered`), and `boards` lists the bound boards that
     had moves. With the log, they determine the expected effects. `rules` and `drained_at` are None if unknown.
     """
 

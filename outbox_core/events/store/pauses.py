@@ -63,8 +63,6 @@ class MongoPauses(MongoPauseReads):
     cursor; a subscription's or bot's are on the subscriptions.
     `ConsumerStore.set_paused` pauses consumers. Every call may raise TransientError and is safe to retry.
 
-    Implements `PauseStore`.
-
     A subscription is stored with the markers of its active pauses. If it is created while its bot is being paused,
     neither transaction sees the other. Both therefore check again after committing, and the later one sets the marker.
     That transaction also writes the pause document, so it conflicts with a concurrent resume and one of the two
@@ -108,7 +106,7 @@ class MongoPauses(MongoPauseReads):
 
         With `if_over`, only a pause whose duration has passed is lifted.
 
-        `EffectStore.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
+        `MongoEffectStore.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
         effects that were paused late.
         """
 

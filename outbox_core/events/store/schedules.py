@@ -18,10 +18,7 @@ if TYPE_CHECKING:
 
 
 class MongoSchedules:
-    """Documents are as in schema/README.md, and may be damaged. Every call may raise TransientError.
-
-    The ScheduleStore in MongoDB.
-    """
+    """Documents are as in schema/README.md, and may be damaged. Every call may raise TransientError."""
 
     def __init__(self, store: Store) -> None:
         self._schedules = store.database.get_collection("schedules", codec_options=TOLERANT)

@@ -47,10 +47,7 @@ _FIELDS = dict.fromkeys(("tenant_id", "message", "created_at", "key_held"), 1)
 
 
 class MongoStagedEvents:
-    """The staged events of one tenant or several. Any call may raise TransientError and still have taken effect.
-
-    A `StagedEventStore` on MongoDB.
-    """
+    """The staged events of one tenant or several. Any call may raise TransientError and still have taken effect."""
 
     def __init__(self, handle: Tenant | Group) -> None:
         self._tenant_ids = handle.tenant_ids
@@ -144,7 +141,7 @@ class MongoStagedEvents:
         return {"$unionWith": {"coll": EFFECTS, "pipeline": [{"$match": holders}]}}
 
     def allocate(self, counts: Mapping[str, int]) -> Mapping[str, Allocation]:
-        """Like `EventLog.allocate`, for each tenant. One whose numbers are not known afterwards is left out."""
+        """Like `MongoEventLog.allocate`, for each tenant. One whose numbers are not known afterwards is left out."""
         self._require_own(counts)
         if len(counts) > 1:
             return self._allocate_together(counts)

@@ -18,7 +18,6 @@ from outbox_core.observers.postgres.notifications import Listener, Notifier
 from outbox_core.observers.postgres.stream import PostgresStream
 from outbox_core.observers.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
 from outbox_core.observers.postgres.table_problems import table_problems
-from outbox_core.operations.metrics.store.codec import active_alarm_of
 from outbox_core.postgres.database import Database, Login, Queries
 from outbox_core.postgres.schema import CALLS_MIGRATIONS, migrate, pending, schema_sql, table_access
 from outbox_core.tasks.sql.store.calls import PostgresCalls
@@ -27,6 +26,7 @@ from outbox_core.telemetry.metrics import (
     ALARM_ACTIVE_FOR,
     CONSUMER_FIGURES,
     Overview,
+    active_alarm_of,
     first_of,
     latest_ticks,
     longest_of,

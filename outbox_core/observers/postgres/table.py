@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
-from outbox_core.boards.model import Card
 from outbox_core.common.sql_sessions import is_async_sql_session, unscoped
 from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.engine.model.effect import DEFAULT_TENANT
@@ -25,6 +24,7 @@ from outbox_core.errors import (
     RowNotFoundError,
     TransientError,
 )
+from outbox_core.observers.cards import Card
 from outbox_core.observers.events import CARD_DELETED, EVENT_TYPES, PriorStatus, event_type
 from outbox_core.observers.postgres.stream import APPEND, event_of
 from outbox_core.postgres.callers import caller_of

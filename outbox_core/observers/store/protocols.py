@@ -9,11 +9,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.boards.model import Card
     from outbox_core.common.transactions import OwnTransactions, Transaction
     from outbox_core.engine.model.dead_letters import DeadFilter, LetterGroup, LetterPosition
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.store.store import Tenant
+    from outbox_core.observers.cards import Card
     from outbox_core.observers.consumers import Consumer, ConsumerSnapshot, DeliveryLetter, Lease, LetterState, Start
     from outbox_core.observers.events import LifecycleEvent, StreamEntry
 
@@ -35,15 +35,15 @@ class LifecycleStore(Protocol):
     """One tenant's handle. It never reads or changes another tenant's data."""
 
     @property
-    def tenant_id(self) -> str: ...  # noqa: D102 - see the types
+    def tenant_id(self) -> str: ...
     @property
-    def stream(self) -> StreamReader: ...  # noqa: D102
+    def stream(self) -> StreamReader: ...
     @property
-    def consumers(self) -> ConsumerStore: ...  # noqa: D102
+    def consumers(self) -> ConsumerStore: ...
     @property
-    def entities(self) -> Entities: ...  # noqa: D102
+    def entities(self) -> Entities: ...
     @property
-    def transactions(self) -> OwnTransactions: ...  # noqa: D102
+    def transactions(self) -> OwnTransactions: ...
 
 
 class MongoLifecycle(NamedTuple):
@@ -226,7 +226,7 @@ class ConsumerStore(Protocol):
     ) -> Sequence[str]:
         """Pause or resume these consumers (None for all) and return the ids this operation changed (O09). Audited.
 
-        Retired consumers are skipped. `PauseStore.all` lists each pause.
+        Retired consumers are skipped. `Store.pauses` lists each pause.
         """
 
     def letters(

@@ -6,15 +6,16 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo import ReturnDocument
 
-from outbox_core.common.ids import join_key
+from outbox_core.common.ids import join_key, require_own
 from outbox_core.common.times import Time
 from outbox_core.engine.mongo.decoding import StoredDocument, Whole, why_invalid
 from outbox_core.engine.mongo.documents import decode_leniently, raw, whole_number
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import session_of
+from outbox_core.engine.store.audit import write_audit
 from outbox_core.engine.store.transitions_codec import NOW, before_now
-from outbox_core.errors import EventConflictError, UnstorableRowError
+from outbox_core.errors import ContentionError, EventConflictError, UnstorableRowError
 from outbox_core.observers.events import LifecycleChange, LifecycleEvent, event_type, numbered
 from outbox_core.observers.store.codec import OUTBOX, SEQUENCES, damaged_counter, event_document
 from outbox_core.observers.store.documents import decode_entry
@@ -72,6 +73,26 @@ class MongoLifecycleStream:
                 raise EventConflictError(taken=[event.sequence])
             raise EventConflictError(duplicates=[event.event_id])
         return event
+
+    def audit(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
+        """Write the audit record of a change in the transaction, with the event type as its code.
+
+        Raises ContentionError if another writer has already recorded the event.
+        """
+        require_own(self._tenant, event.tenant_id, "an event")
+        detail: dict[str, str | int] = {"event_id": event.event_id, "sequence": event.sequence}
+        if not write_audit(
+            transaction,
+            self._tenant,
+            key=event.event_id,
+            code=event.event_type,
+            subject=event.task_id,
+            at=event.occurred_at,
+            by=by,
+            why=why,
+            detail=detail,
+        ):
+            raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
 
     def _next(self, sequences: Collection[dict[str, Any]], session: ClientSession | None) -> StreamCounterDocument:
         update = {

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import Declaration, EventRange
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 AUDIT_BACKFILLED = "subscription:backfilled"
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 UNWRITTEN = f"results still wait for Redis; try again when the calls of {WRITE_RESULT} have succeeded, or cancel those"
 

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.erasing.postgres import PostgresAccess
+    from outbox_core.subscriptions.runtime import Runtime
 
 _NEW_CHUNK = "a large argument of a merged or replaced call is too new to delete; workers delete it after a day"
 

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import Id, as_id, is_text, require_event_id
 from outbox_core.common.times import time_range
 from outbox_core.errors import InvalidInputError
-from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.tasks.api import TaskOperatorMethods
 
 if TYPE_CHECKING:
@@ -38,6 +37,7 @@ class EventOperatorMethods(TaskOperatorMethods):
         from outbox_core.operations.events.query import EventQuery
         from outbox_core.operations.events.reading import EventReader
         from outbox_core.operations.events.store.model import EventFilter
+        from outbox_core.operations.events.store.search import MongoEventSearch
         from outbox_core.operations.tasks.searching import ArgumentSearch
 
         for event_id in event_ids:

@@ -66,7 +66,6 @@ from outbox_core.tasks.store.effects.administered import MongoAdministeredEffect
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.boards.model import Card
     from outbox_core.common.limits import Limits
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.pauses.scopes import Pause
@@ -75,6 +74,7 @@ if TYPE_CHECKING:
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import JournalEntry
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.observers.cards import Card
     from outbox_core.operations.explain.model import EffectSummary, RunSummary
 
 

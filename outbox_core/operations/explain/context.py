@@ -5,14 +5,15 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.boards.store.boards import MongoCards
+from outbox_core.boards.store.observed import observed_cards
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.workers import default_queue, only_default_queue
+from outbox_core.engine.model.workers import default_queue
 from outbox_core.engine.pauses.scopes import PauseKind, holds
+from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import Cursor
@@ -145,7 +146,7 @@ class ExplainContext:
     def card_exists(self, card_id: str) -> bool:
         """Return whether a card exists and is not deleted."""
         if card_id not in self._card_exists:
-            self._card_exists[card_id] = card_id in self.store.part(MongoCards).standing({card_id})
+            self._card_exists[card_id] = observed_cards(self.store).entities.is_live(card_id)
         return self._card_exists[card_id]
 
     def entries_of(self, seq: int) -> Sequence[JournalEntry]:

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.boards.model import Card
     from outbox_core.engine.model.effect import Attributes
     from outbox_core.events.model import Event
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.observers.cards import Card
 
 
 class DrainStatus(StrEnum):

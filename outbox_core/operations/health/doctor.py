@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding, subjects_of
+from outbox_core.common.handlers import load_bots
 from outbox_core.common.ids import TASKS
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import Service
@@ -18,7 +19,6 @@ from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.telemetry.meters import Alarm
 from outbox_core.engine.workflows.versions import UNDECLARED
 from outbox_core.errors import AccessDeniedError, OutboxError, UnreachableError
-from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.events.unmatched import unmatched_types
 from outbox_core.operations.health.clock import clock_difference, future_times
 from outbox_core.operations.health.observers import observers_without_consumers, unobserved_deletes
@@ -46,6 +46,7 @@ from outbox_core.operations.limits.stale import stale_overrides
 from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.schema.steps import background_steps
+from outbox_core.subscriptions.bots import registry
 from outbox_core.subscriptions.declaring import IN_USE
 from outbox_core.subscriptions.shared import shared_subscriptions
 from outbox_core.subscriptions.store.declarations import MongoDeclarations

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from outbox_core.operations.health.store.write_probe import MongoWriteProbe
+from typing import NamedTuple
 
 
 class WriteRefusal(NamedTuple):
@@ -32,13 +29,3 @@ class WriteRefusal(NamedTuple):
     def notice(self) -> str:
         """The advice as a sentence."""
         return f"{self.advice[0].upper()}{self.advice[1:]}."
-
-
-def advice_on_workers(probe: MongoWriteProbe, remedy: str, *, problem: str = "") -> str:
-    """Return a problem with the workers and its remedy, or else the refusal of writes that only makes it seem so."""
-    refusal = probe.refusal()
-    if refusal and not refusal.is_for_this_user:
-        return refusal.advice
-    if refusal:
-        remedy = f"{refusal.advice}; otherwise {remedy}"
-    return f"{problem}; {remedy}" if problem else remedy

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.store.store import Store
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.limits.targets import Part, Target
+    from outbox_core.subscriptions.runtime import Runtime
 
     Operated = tuple[Override | None, Hold | None]
 

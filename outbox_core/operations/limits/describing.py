@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.controls import Controls
     from outbox_core.engine.limits.limiters import Limiter, QueueUse
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 PAGE = 100
 BUSIEST = 10

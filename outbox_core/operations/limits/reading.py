@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.controls import Controls, Override
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 MAX_HELD = 10_000
 """The most holds of one limit's tenants and keys that are counted."""

@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.dead_letters import LetterKind
 from outbox_core.engine.model.states import UNFINISHED, State
-from outbox_core.engine.model.workers import only_default_queue
+from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.engine.telemetry.meters import REST, Alarm, Count
 from outbox_core.errors import OutboxError
 from outbox_core.operations.health.store.write_probe import MongoWriteProbe

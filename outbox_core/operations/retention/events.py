@@ -9,8 +9,8 @@ from outbox_core.engine.run.pruning import Pass, prune_tenants
 if TYPE_CHECKING:
     from datetime import timedelta
 
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.retention.store.events import MongoRetention
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 def prune_events(store: MongoRetention, runtime: Runtime, start: Pass, keep: timedelta) -> None:

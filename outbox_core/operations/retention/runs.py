@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.retention.run_records import StoredRun
+    from outbox_core.subscriptions.runtime import Runtime
 
 REVIEW_INTERVAL = timedelta(minutes=1)
 _PAGE = 500

@@ -9,10 +9,8 @@ from uuid import NAMESPACE_OID, uuid5
 from outbox_core.common.ids import Id, as_id, is_id, require_id
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.operator_request import operator_request
-from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import ContentionError, InvalidInputError, ScheduleNotFoundError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -93,8 +91,10 @@ class ScheduleOperatorMethods(Wiring):
     def _change_schedule(
         self, name: Id, tenant: Id | None, action: str, request: OperatorRequest, change: Change
     ) -> bool:
+        from outbox_core.engine.store.audit import MongoAuditLog
         from outbox_core.operations.schedules.reading import find_schedule
         from outbox_core.tasks.periodic.saving import write
+        from outbox_core.tasks.periodic.store import MongoTaskSchedules
         from outbox_core.tasks.periodic.stored import StoredSchedule
 
         store = self.store

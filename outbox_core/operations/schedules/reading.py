@@ -13,8 +13,7 @@ from outbox_core.common.redaction import redact_text
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
-from outbox_core.operations.health.store.write_probe import MongoWriteProbe
-from outbox_core.operations.health.write_refusals import advice_on_workers
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe, advice_on_workers
 from outbox_core.operations.tasks.model import message_arguments_text
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.parameters import KnownParameters

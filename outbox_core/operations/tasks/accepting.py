@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 _PATIENCE_S = 10
 _POLL_S = 0.1

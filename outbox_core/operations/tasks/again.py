@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.tasks.scan import TaskScan
 
 _CALLS_PER_TRANSACTION = 25

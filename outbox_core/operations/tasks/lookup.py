@@ -14,6 +14,7 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
+from outbox_core.tasks.store.matches import MongoMatches
 from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def _find_in(store: Store, task_id: str, tenant_id: str | None) -> StoredEffect:
     found = store.part(MongoResults).tasks([task_id], tenant_id)
     if not found and (merged := followed(store.part(MongoResults), task_id, tenant_id)):
         found = store.part(MongoResults).tasks([merged.task_id], merged.tenant_id)
-    if not found and (matches := store.part(MongoSearch).matches([task_id], tenant_id)):
+    if not found and (matches := store.part(MongoMatches).with_ids([task_id], tenant_id)):
         # A match may have made its call since the first read.
         found = [match for match in matches if not match.has_made_call] or store.part(MongoResults).tasks(
             [task_id], tenant_id

@@ -7,10 +7,9 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
-from outbox_core.events.model import Event
+from outbox_core.events.model import Event, event_argument
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.tasks.lookup import rows_by_id
-from outbox_core.subscriptions.bots import event_argument
 from outbox_core.subscriptions.store.group import MongoGroup
 
 if TYPE_CHECKING:

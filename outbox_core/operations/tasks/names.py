@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, is_built_in, task_bot_id
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.model.workers import only_default_queue
 from outbox_core.engine.pauses.scopes import PauseKind
+from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.tasks.store.search import MongoSearch

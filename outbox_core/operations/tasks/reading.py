@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.searching import ArgumentSearch
+    from outbox_core.subscriptions.runtime import Runtime
 
 
 FIRST_READ_SIZE = 1_000

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.wiring import Wiring
 
 

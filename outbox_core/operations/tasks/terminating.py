@@ -17,6 +17,7 @@ from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DropReason
 from outbox_core.engine.model.stopped_loops import loop_key
+from outbox_core.engine.store.workers import may_have_workers
 from outbox_core.engine.workflows.chords import ChordState
 from outbox_core.engine.workflows.ending import END_CANVAS
 from outbox_core.engine.workflows.store.undos import is_undone_if_cancelled
@@ -25,7 +26,6 @@ from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS
 from outbox_core.operations.tasks.untagged import await_relay
-from outbox_core.subscriptions.pausing import may_have_workers
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 
@@ -76,7 +76,7 @@ def terminate_rest(
     `terminate` changes tasks with `changer`, and adds them to a report.
     """
     clock = reader.runtime.clock
-    has_workers = may_have_workers(reader.store)
+    has_workers = may_have_workers(reader.store.workers)
     deadline = clock.monotonic() + (STOP_WAIT_S if has_workers else 0.0)
     is_last = False
     began_at = scan_now().now

@@ -11,8 +11,7 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.effects_codec import task_document
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.operations.explain.model import EffectExplanation
-from outbox_core.operations.health.store.write_probe import MongoWriteProbe
-from outbox_core.operations.health.write_refusals import advice_on_workers
+from outbox_core.operations.health.store.write_probe import MongoWriteProbe, advice_on_workers
 from outbox_core.operations.relay import LATE, REMEDY
 from outbox_core.operations.tasks.detail import TaskDetail, argument_texts
 from outbox_core.operations.tasks.model import stored_task

@@ -10,9 +10,7 @@ from outbox_core.common.ids import require_id
 from outbox_core.engine.run.pruning import Pass
 from outbox_core.engine.telemetry.context import bound
 from outbox_core.errors import InvalidInputError, OutboxError
-from outbox_core.handlers import observers
-from outbox_core.operations.retention.events import prune_events
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.observers.observers import observers
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -21,10 +19,10 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.claiming.admission import Admission
     from outbox_core.engine.run.slice import SliceReport
     from outbox_core.engine.store.store import Store, Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import PollReport
     from outbox_core.observers.store.protocols import LifecycleDatabase
     from outbox_core.subscriptions.drain import DrainReport
+    from outbox_core.subscriptions.runtime import Runtime
 
 _logger = logging.getLogger("outbox.bootstrap")
 _T = TypeVar("_T")
@@ -109,6 +107,8 @@ class WorkerMethods(Wiring):
     def prune_more(self, what: str, after: str | None, queued: Sequence[str]) -> None:
         """Continue pruning where an earlier call has stopped. The arguments are the fields of a `Pass`."""
         from outbox_core.observers.ticks import prune_audit, prune_streams
+        from outbox_core.operations.retention.events import prune_events
+        from outbox_core.operations.retention.store.events import MongoRetention
 
         start = Pass(what, after, queued)
         with self._task_scope("pruning"):

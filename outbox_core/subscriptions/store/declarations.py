@@ -25,10 +25,7 @@ if TYPE_CHECKING:
 
 
 class MongoDeclarations:
-    """What the code of tasks decides about subscriptions. Every call may raise TransientError.
-
-    The DeclarationStore in trigger_subscriptions.
-    """
+    """What the code of tasks decides about subscriptions. Every call may raise TransientError."""
 
     def __init__(self, store: Store) -> None:
         self._subscriptions = store.database.get_collection("trigger_subscriptions", codec_options=TOLERANT)

@@ -39,7 +39,7 @@ _SEARCHED = 10_000
 def read_pauses_and_hold(
     database: Database[dict[str, Any]], tenant_id: str, endpoint_key: str
 ) -> tuple[frozenset[Scope], timedelta]:
-    """Implement `SubscriptionStore.pauses_and_hold`. Like every read of a limiter, it sees the latest writes."""
+    """Implement `MongoSubscriptions.pauses_and_hold`. Like every read of a limiter, it sees the latest writes."""
     hold = [{"$match": {"_id": endpoint_key}}, {"$project": {"held_until": 1, "now": NOW}}]
     pipeline: list[dict[str, Any]] = [
         {"$match": ACTIVE},
@@ -58,7 +58,7 @@ def read_pauses_and_hold(
 def due_deliveries(
     database: Database[dict[str, Any]], tenant_id: str, backlog: Backlog, senders: Sequence[str]
 ) -> dict[str, list[str]]:
-    """Implement `SubscriptionStore.due_deliveries`."""
+    """Implement `MongoSubscriptions.due_deliveries`."""
     query = {
         "queue": backlog.queue or None,
         "tenant_id": tenant_id,
@@ -80,7 +80,7 @@ def due_deliveries(
 def advance_deliveries(
     database: Database[dict[str, Any]], tenant_id: str, effect_ids: Sequence[str], before: datetime
 ) -> None:
-    """Implement `SubscriptionStore.advance_deliveries`."""
+    """Implement `MongoSubscriptions.advance_deliveries`."""
     query = {"tenant_id": tenant_id, "state": State.PENDING.value, **DUE}
     writes = [
         UpdateOne({"_id": one, **query}, {"$set": {"not_before": before - timedelta(milliseconds=place)}}, hint=BY_ID)
@@ -91,7 +91,7 @@ def advance_deliveries(
 
 
 def release_deliveries(database: Database[dict[str, Any]], tenant_id: str, sub_id: str) -> None:
-    """Implement `SubscriptionStore.release_deliveries`."""
+    """Implement `MongoSubscriptions.release_deliveries`."""
     effects = database.get_collection("trigger_effects", codec_options=TOLERANT)
     tenants = {"$gt": ""} if tenant_id == ALL_TENANTS else tenant_id
     for state in (State.FAILED, State.PAUSED, State.PENDING):
@@ -104,7 +104,7 @@ def release_deliveries(database: Database[dict[str, Any]], tenant_id: str, sub_i
 
 
 def free_ordering_keys(database: Database[dict[str, Any]], tenant_id: str, sub_id: str) -> None:
-    """Implement `SubscriptionStore.free_ordering_keys`. A webhook's keys begin with its `key_scope`."""
+    """Implement `MongoSubscriptions.free_ordering_keys`. A webhook's keys begin with its `key_scope`."""
     query = {
         "tenant_id": {"$gt": ""} if tenant_id == ALL_TENANTS else tenant_id,
         "ordering_key": {"$regex": f"^[^|]*#{re.escape(sub_id)}\\|"},

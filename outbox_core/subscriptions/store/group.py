@@ -55,10 +55,7 @@ class LaunchData(NamedTuple):
 
 
 class MongoGroup:
-    """A handle for the named tenants only. Every call may raise TransientError, even if partly applied.
-
-    A `TenantGroup` on MongoDB.
-    """
+    """A handle for the named tenants only. Every call may raise TransientError, even if partly applied."""
 
     def __init__(self, group: Group) -> None:
         self._store = group.store
@@ -72,7 +69,7 @@ class MongoGroup:
         return {one: self._store.tenant(one).part(MongoDrainProgress) for one in self._tenants}
 
     def launches(self, event_ids: IdsByTenant, sub_ids: IdsByTenant) -> Mapping[str, LaunchData]:
-        """Return `EventLog.get` and `SubscriptionStore.get` for each tenant in `event_ids`, with one read."""
+        """Return `MongoEventLog.get` and `MongoSubscriptions.get` for each tenant in `event_ids`, with one read."""
         found = {tenant: LaunchData({}, {}) for tenant in self._tenants if event_ids.get(tenant) or sub_ids.get(tenant)}
         if not found:
             return found
@@ -151,7 +148,7 @@ class MongoGroup:
         return Undrained(cursor, entries, with_all_tenants(subscriptions, of_all))
 
     def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
-        """Move each unchanged cursor to the end of its entry, as `DrainProgress.commit` does. Return who moved."""
+        """Move each unchanged cursor to the end of its entry, as `MongoDrainProgress.commit` does. Return who moved."""
         prepared = [
             self._progress[tenant].prepare_commit(
                 read, seq=entry.last_seq, marks=read.marks, poison=read.poison, entry=entry

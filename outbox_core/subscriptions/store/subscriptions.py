@@ -71,10 +71,7 @@ _USED = {"$currentDate": {"used_at": True}}
 
 
 class MongoSubscriptions:
-    """A tenant's subscriptions. Every call may raise TransientError. Reads return majority-committed data.
-
-    The SubscriptionStore in trigger_subscriptions.
-    """
+    """A tenant's subscriptions. Every call may raise TransientError. Reads return majority-committed data."""
 
     def __init__(self, tenant: Tenant) -> None:
         self._tenant = tenant.tenant_id
@@ -186,7 +183,7 @@ class MongoSubscriptions:
         return read_pauses_and_hold(self._subscriptions.database, self._tenant, endpoint_key)
 
     def pause(self, scope: Scope, request: OperatorRequest) -> bool:
-        """Like `PauseStore.pause`, for a subscription of this tenant or of all tenants."""
+        """Like `MongoPauses.pause`, for a subscription of this tenant or of all tenants."""
         if scope.tenant_id != ALL_TENANTS:
             require_own(self._tenant, scope.tenant_id, "a pause")
         return self._pauses.pause(scope, request)

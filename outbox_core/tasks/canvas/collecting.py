@@ -39,7 +39,7 @@ from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fi
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas, wrap_canvas_options, wrap_canvas_parts
 from outbox_core.tasks.no_broker import require_broker
-from outbox_core.tasks.results import bind_to_tenants, tenants_of_chosen_ids
+from outbox_core.tasks.results import bind_to_tenants, restored_result, tenants_of_chosen_ids
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.given_ids import noting_new_ids
 from outbox_core.tasks.sending.joining import transaction_of
@@ -54,7 +54,6 @@ from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.task import is_durable, remote_task
 from outbox_core.tasks.threads import check_thread_tenant
 from outbox_core.tasks.waits import NotTakenError
-from outbox_core.workflows.sent import restored_result
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -28,7 +28,6 @@ from outbox_core.tasks.revoking.stopping import revoke_tasks
 from outbox_core.tasks.sending.postponed import own_queue
 from outbox_core.tasks.sending.routing import is_stored_call
 from outbox_core.tasks.sql.merged import COPY_RESULT, store_alias
-from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -74,6 +73,8 @@ def _take_own_id(store: Store, run: ClaimedTask, own_id: str) -> None:
 
     A revocation is stored before it follows the alias, so one of the two sees the other.
     """
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     effect = run.effect
     store_alias(store.part(MongoResults), effect.tenant_id, own_id, effect.task_id)
     times = run.store.effects.revocation_times([task_key(effect.tenant_id, own_id)])

@@ -10,8 +10,6 @@ from outbox_core.common.ids import split_key
 from outbox_core.engine.model.chunks import joined, listed_chunks
 from outbox_core.engine.model.states import State
 from outbox_core.tasks.canvas.batches import held_calls
-from outbox_core.tasks.store.results import MongoResults
-from outbox_core.tasks.store.unreached import MongoUnreached
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -35,18 +33,25 @@ def members_held_by(store: Store, holder: StoredEffect) -> list[NewTask]:
 
 def held_members(store: Store) -> Iterator[NewTask]:
     """Yield the members of wide groups that no worker has stored yet."""
+    from outbox_core.tasks.store.unreached import MongoUnreached  # noqa: PLC0415
+
     for holder in store.part(MongoUnreached).holders():
         yield from members_held_by(store, holder)
 
 
 def still_to_come(store: Store, task_ids: Collection[str]) -> set[str]:
     """Return the ids that a canvas may still call, if necessary after an operator's retry."""
+    from outbox_core.tasks.store.unreached import MongoUnreached  # noqa: PLC0415
+
     held = {one for call in held_members(store) for one in (call.task_id, *(call.place.later if call.place else ()))}
     return held.intersection(task_ids) | {task_id for task_id, _ in store.part(MongoUnreached).planned(task_ids)}
 
 
 def review_revocations(store: Store) -> None:
     """End the lasting revocations whose tasks can neither be called by a canvas nor be retried."""
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+    from outbox_core.tasks.store.unreached import MongoUnreached  # noqa: PLC0415
+
     keys = {key: split_key(key)[-1] for key in store.part(MongoUnreached).due_revocations(_REVIEW_PAGE)}
     if not keys:
         return

@@ -16,7 +16,6 @@ from outbox_core.tasks.outbox_base import OutboxBase
 from outbox_core.tasks.output.model import OutputItem, OutputPage
 from outbox_core.tasks.output.polling import Batch, Cursor, OutputPoller, read_batches, read_streams
 from outbox_core.tasks.output.sources import Sources, Wanted
-from outbox_core.tasks.output.store.pages import MongoOutput
 from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
@@ -102,6 +101,8 @@ class OutputMethods(OutboxBase):
         return self._page(cursor, limit, is_last=after is None)  # It may have been stored since the first read.
 
     def _page(self, cursor: Cursor, limit: int, *, is_last: bool) -> OutputPage:
+        from outbox_core.tasks.output.store.pages import MongoOutput  # noqa: PLC0415
+
         items: list[OutputItem] = []
         with self.store.part(MongoOutput).reading() as reads:
             source = Sources(reads, [cursor.wanted]).source(cursor.wanted)
@@ -135,6 +136,8 @@ class _Reader:
     """One caller's place in a stream."""
 
     def __init__(self, outbox: OutboxBase, cursor: Cursor) -> None:
+        from outbox_core.tasks.output.store.pages import MongoOutput  # noqa: PLC0415
+
         self._outbox = outbox
         self._after = cursor.after
         self._unknown_since: float | None = None
@@ -155,6 +158,8 @@ class _Reader:
 
     def _read(self) -> Batch:
         """Read the next batch now, even if it is empty."""
+        from outbox_core.tasks.output.store.pages import MongoOutput  # noqa: PLC0415
+
         with self._outbox.store.part(MongoOutput).reading() as reads:
             result = read_batches(reads, [self.cursor])[self.cursor]
         if isinstance(result, Exception):

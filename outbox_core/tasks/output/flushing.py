@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.background import OutboxThread
 from outbox_core.errors import AccessDeniedError, InvalidInputError
-from outbox_core.tasks.output.store.pages import MongoOutput
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -36,6 +35,8 @@ class Flusher:
     """
 
     def __init__(self, store: Store) -> None:
+        from outbox_core.tasks.output.store.pages import MongoOutput  # noqa: PLC0415
+
         self._store = store.part(MongoOutput)
         self._lock = threading.Lock()
         self._has_work = threading.Condition(self._lock)

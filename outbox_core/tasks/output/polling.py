@@ -19,7 +19,6 @@ from outbox_core.errors import (
 )
 from outbox_core.tasks.output.model import MAX_PAGE_ITEMS, Position
 from outbox_core.tasks.output.sources import Source, Sources
-from outbox_core.tasks.output.store.pages import MongoOutput
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -112,6 +111,8 @@ class OutputPoller:
     """
 
     def __init__(self, store: Store) -> None:
+        from outbox_core.tasks.output.store.pages import MongoOutput  # noqa: PLC0415
+
         self._store = store.part(MongoOutput)
         self._lock = threading.Lock()
         self._waiting: dict[Future[Batch], Cursor] = {}

@@ -24,9 +24,7 @@ from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInp
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.buffers import Buffer
-from outbox_core.tasks.output.flushing import Flusher
 from outbox_core.tasks.output.model import EMPTY, MAX_VALUE_BYTES, Entry
-from outbox_core.tasks.output.store.pages import MongoOutput
 from outbox_core.tasks.output.streams import stream_of, writer_of
 from outbox_core.tasks.threads import value_in_run
 
@@ -34,6 +32,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
     from outbox_core.tasks.claimed import ClaimedTask
+    from outbox_core.tasks.output.flushing import Flusher
+    from outbox_core.tasks.output.store.pages import MongoOutput
     from outbox_core.tasks.run_state import RunState
 
 _stored_step: ContextVar[str] = ContextVar("outbox_output_step", default="")
@@ -150,6 +150,8 @@ class RunOutput:
             self._add(data, place)
 
     def _add(self, data: bytes, place: str | int) -> None:
+        from outbox_core.tasks.output.flushing import Flusher  # noqa: PLC0415
+
         if self._open is None:
             run = self._run
             store = self._task.app.outbox.store
@@ -192,6 +194,8 @@ class RunOutput:
 
     def _clear_finished(self) -> None:
         """Replace the items that earlier attempts have left in the places that have ended without an item."""
+        from outbox_core.tasks.output.store.pages import MongoOutput  # noqa: PLC0415
+
         if self._must_read_parts:  # In a thread, because the deadline of the task's transaction must not apply.
             read = partial(self._read_parts, self._task.app.outbox.store.part(MongoOutput))
             self._earlier_parts.update(in_background("reading output", read).result())

@@ -13,7 +13,6 @@ from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.outbox_base import OutboxBase
-from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.threads import check_thread_tenant
@@ -71,6 +70,7 @@ class ScheduleMethods(OutboxBase):
 
     def unschedule_task(self, name: Id, *, tenant: Id | None = None, session: object = None) -> bool:
         """Remove a schedule, and return whether it existed. The calls that it has stored still run."""
+        from outbox_core.tasks.periodic.store import MongoTaskSchedules
         from outbox_core.tasks.periodic.stored import schedule_key
 
         tenant_id = self._schedules_tenant(tenant)

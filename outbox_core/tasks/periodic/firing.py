@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition, Record
+    from outbox_core.tasks.runtime import TaskRuntime
 
     Document = Mapping[str, Any]
 
@@ -113,7 +113,7 @@ class Firing:
     def __init__(
         self,
         store: Store,
-        runtime: Runtime,
+        runtime: TaskRuntime,
         entries: Entries,
         *,
         all_entries: bool = False,

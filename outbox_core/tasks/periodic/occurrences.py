@@ -12,7 +12,7 @@ from uuid import UUID, uuid5
 
 from outbox_core.common.cron import time_zone
 from outbox_core.engine.model.order import in_ms
-from outbox_core.engine.model.workers import belongs_to_sender
+from outbox_core.engine.store.workers import belongs_to_sender
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.tasks.periodic.stored import MAX_RECENT, Outcome, Record
 from outbox_core.tasks.sql.rows import decode_row
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.store.workers import MongoWorkers
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
     from outbox_core.tasks.periodic.timing import Timing
+    from outbox_core.tasks.runtime import TaskRuntime
 
 FOLLOWS_ROUTES = "follows_routes"
 """The field of a schedule's call whose signature names no queue."""
@@ -113,7 +113,7 @@ def stored_call(definition: Definition) -> NewTask:
     return calls[0]
 
 
-def routed_call(definition: Definition, runtime: Runtime, workers: MongoWorkers) -> NewTask:
+def routed_call(definition: Definition, runtime: TaskRuntime, workers: MongoWorkers) -> NewTask:
     """Like `stored_call`, in the queue that this process's routes give to the task, unless it is another service's."""
     call = stored_call(definition)
     handler = runtime.tasks.get(call.bot_id)

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition
+    from outbox_core.tasks.runtime import TaskRuntime
 
 _MAX_FORMER = 50
 
@@ -50,7 +50,7 @@ def defined(old: StoredSchedule | None, definition: Definition, now: datetime) -
 
 def write(
     store: Store,
-    runtime: Runtime,
+    runtime: TaskRuntime,
     read: Mapping[str, Any] | None,
     schedule: StoredSchedule,
     transaction: Transaction | None = None,
@@ -62,7 +62,7 @@ def write(
     return store.part(MongoTaskSchedules).update([(read, values)], transaction)
 
 
-def save(store: Store, runtime: Runtime, definition: Definition, transaction: Transaction | None) -> StoredSchedule:
+def save(store: Store, runtime: TaskRuntime, definition: Definition, transaction: Transaction | None) -> StoredSchedule:
     """Create or replace a schedule. One that is unchanged costs a read and no write."""
     while True:
         read = store.part(MongoTaskSchedules).get(definition.key, transaction)

@@ -36,10 +36,7 @@ _OUTCOME = ["state", "outcome", "not_before", "attempts", "retries", "waits_for"
 
 
 class MongoTaskSchedules:
-    """Documents may be damaged. Every call may raise TransientError.
-
-    The TaskScheduleStore in MongoDB.
-    """
+    """Documents may be damaged. Every call may raise TransientError."""
 
     def __init__(self, store: Store) -> None:
         self._database = store.database

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
+    from outbox_core.tasks.runtime import TaskRuntime
 
 CONTINUES_WITHIN = timedelta(hours=1)
 """An entry that returns this soon after its end still runs the occurrence that it missed."""
@@ -38,7 +38,7 @@ _log = logging.getLogger("outbox.schedules")
 class EntrySync:
     """Stores one process's entries. Every method may raise TransientError, and can then be called again."""
 
-    def __init__(self, store: Store, runtime: Runtime, entries: Entries) -> None:
+    def __init__(self, store: Store, runtime: TaskRuntime, entries: Entries) -> None:
         self._store = store
         self._runtime = runtime
         self._entries = entries

@@ -18,8 +18,6 @@ from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.store.undos import Undoing, is_undone_if_cancelled
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
-from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,14 +26,14 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 REVOKED_AFTER_FAILURE = "it was cancelled with `revoke`"
 
 
 def revoke_failed(
     store: Store,
-    runtime: Runtime,
+    runtime: TaskRuntime,
     task_ids: Sequence[str],
     tenant_id: str | None,
     *,
@@ -43,6 +41,8 @@ def revoke_failed(
     without_undo: bool = False,
 ) -> list[Revoked]:
     """Cancel and return those of the tasks, of one tenant or of any, that have failed and still have undos."""
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     by_tenant = defaultdict(list)
     for task in store.part(MongoResults).tasks(task_ids, tenant_id) if task_ids else ():
         if task.has_undo and task.state != State.DONE:
@@ -60,19 +60,21 @@ def revoke_failed(
 
 
 def _cancel_by_id(
-    tenant: Tenant, runtime: Runtime, task_ids: Sequence[str], request: OperatorRequest, opened: OutboxTransaction
+    tenant: Tenant, runtime: TaskRuntime, task_ids: Sequence[str], request: OperatorRequest, opened: OutboxTransaction
 ) -> Sequence[StoredEffect]:
     return cancel_failed(tenant, runtime, tenant.effects.relatives(task_ids, opened.transaction), request, opened)
 
 
 def cancel_failed(
     tenant: Tenant,
-    runtime: Runtime,
+    runtime: TaskRuntime,
     tasks: Sequence[StoredEffect],
     request: OperatorRequest,
     opened: OutboxTransaction,
 ) -> Sequence[StoredEffect]:
     """Cancel and return those of the tasks that have failed and still have undos. They were read in `opened`."""
+    from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects  # noqa: PLC0415
+
     effects = tenant.part(MongoAdministeredEffects)
     transaction = opened.transaction
     failed = list(filter(is_undone_if_cancelled, tasks))

@@ -13,8 +13,6 @@ from outbox_core.tasks.sending.uncommitted import recent_calls
 from outbox_core.tasks.sending.unwritten import unwritten_tenants
 from outbox_core.tasks.sql.merged import alias_owners
 from outbox_core.tasks.sql.rows import text_of_call
-from outbox_core.tasks.store.results import MongoResults
-from outbox_core.tasks.store.unreached import MongoUnreached
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -44,6 +42,9 @@ class Owners(NamedTuple):
 
 def find_owners(store: Store, rows_wait: Callable[[Sequence[str]], bool | None], task_ids: Sequence[str]) -> Owners:
     """Return the owners of these ids. A call that another process has not stored yet cannot be found."""
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+    from outbox_core.tasks.store.unreached import MongoUnreached  # noqa: PLC0415
+
     stored: dict[str, set[str]] = {task_id: set() for task_id in task_ids}
     for task in store.part(MongoResults).tasks(task_ids, latest=True) if task_ids else ():
         stored.setdefault(task.task_id, set()).add(task.tenant_id)

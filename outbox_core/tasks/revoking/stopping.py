@@ -25,15 +25,11 @@ from outbox_core.engine.workflows.ending import storing_revoked
 from outbox_core.engine.workflows.store.unread import report_unread_signals
 from outbox_core.errors import OutboxError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.revoking.failed import revoke_failed
 from outbox_core.tasks.revoking.owners import Owners, Target, is_generated, with_tenants
 from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants
 from outbox_core.tasks.sending.unwritten import revoke_unwritten
 from outbox_core.tasks.sql.merged import merged_into
-from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
-from outbox_core.tasks.store.results import MongoResults
-from outbox_core.tasks.store.unreached import MongoUnreached
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -43,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.store import Store
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 _KEYS_PER_REVOKE = 10_000
 _MAX_LIKELY_TENANTS = 50
@@ -60,7 +56,7 @@ def valid_task_ids(task_ids: Iterable[Id]) -> list[str]:
 
 def revoke_targets(
     store: Store,
-    runtime: Runtime,
+    runtime: TaskRuntime,
     targets: Sequence[Target],
     owners: Owners,
     *,
@@ -93,7 +89,9 @@ def _revoke_early(store: Store, targets: Sequence[Target], owners: Owners, keep:
         store.maintenance.remember_revoked(keys, keep)
 
 
-def with_early_revocations(effects: MongoEffectStore, runtime: Runtime, calls: Sequence[NewTask]) -> Sequence[NewTask]:
+def with_early_revocations(
+    effects: MongoEffectStore, runtime: TaskRuntime, calls: Sequence[NewTask]
+) -> Sequence[NewTask]:
     """Return the calls, and mark those whose ids have early revocations. A marked call is not merged with others."""
     keys = [task_key(call.tenant_id, call.task_id) for call in calls if call.has_given_id]
     if not keys:
@@ -108,7 +106,7 @@ def with_early_revocations(effects: MongoEffectStore, runtime: Runtime, calls: S
 
 def revoke_tasks(
     store: Store,
-    runtime: Runtime,
+    runtime: TaskRuntime,
     task_ids: Sequence[str],
     tenant_id: str | None,
     *,
@@ -142,6 +140,8 @@ def _stopped_earlier(
     store: Store, task_ids: Sequence[str], tenant_id: str | None, revoked: Sequence[Revoked]
 ) -> list[Revoked]:
     """Return those of the tasks that an earlier stop has ended, because the tasks that they called may still run."""
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     ended = _others(task_ids, revoked)
     tenants = {task.tenant_id for task in store.part(MongoResults).tasks(ended, tenant_id)} if ended else ()
     return [
@@ -153,9 +153,11 @@ def _stopped_earlier(
 
 
 def _revoke(
-    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, **how: bool
+    store: Store, runtime: TaskRuntime, task_ids: Sequence[str], tenant_id: str | None, **how: bool
 ) -> list[Revoked]:
-    from outbox_core.subscriptions.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.engine.store.workers import may_have_workers  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+    from outbox_core.tasks.store.unreached import MongoUnreached  # noqa: PLC0415
 
     # First, for uncommitted calls and the steps of a chain that are not stored yet.
     of_any_tenant = [task_key(ALREADY_CALLED, one) for one in task_ids if tenant_id is None and not is_generated(one)]
@@ -172,7 +174,7 @@ def _revoke(
     _not_found.extend(others)
     if others:  # A canvas may reach them, or an operator retry them, at any later time.
         store.part(MongoUnreached).keep_revoked([_key(task_id, tenant_id) for task_id in others])
-    if others and may_have_workers(store):
+    if others and may_have_workers(store.workers):
         effects = store.group(_likely_tenants(tenants) if tenant_id is None else tenants).effects
         await_commit_or_polls(effects, runtime.clock, others)
         revoked += effects.revoke(others, **how)
@@ -201,25 +203,27 @@ def _others(task_ids: Sequence[str], revoked: Sequence[Revoked]) -> list[str]:
     return sorted(set(task_ids).difference(task.task_id for task in revoked))
 
 
-def end_own_revoked(store: Store, runtime: Runtime, calls: Sequence[NewTask]) -> None:
+def end_own_revoked(store: Store, runtime: TaskRuntime, calls: Sequence[NewTask]) -> None:
     """End the delayed calls that this process has revoked before their commit. Never raises a store error."""
     if task_ids := list({call.task_id for call in calls}.intersection(_not_found.copy())):
         with suppress(OutboxError):  # The sweep ends them.
             _end_revoked(store, runtime, task_ids)
 
 
-def end_lately_revoked(store: Store, runtime: Runtime) -> None:
+def end_lately_revoked(store: Store, runtime: TaskRuntime) -> None:
     """End the delayed calls that any process has revoked before their commit."""
     keys = store.maintenance.revoked_within(LONGEST_TRANSACTION, _MAX_REMEMBERED)
     if task_ids := list({split_key(key)[-1] for key in keys}):
         _end_revoked(store, runtime, task_ids)
 
 
-def _end_revoked(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
+def _end_revoked(store: Store, runtime: TaskRuntime, task_ids: Sequence[str]) -> None:
     """A worker would drop these calls only when they are due, and they would hold their ordering keys until then.
 
     This also ends a call whose sender has read the early revocations just before its own was stored.
     """
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     waiting = [task for task in store.part(MongoResults).tasks(task_ids) if task.is_unfinished and not task.is_revoked]
     for tenant_id in {task.tenant_id for task in waiting}:
         effects = store.tenant(tenant_id).effects
@@ -231,13 +235,14 @@ def _end_revoked(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> Non
         revoke_tasks(store, runtime, sorted({task.task_id for task in revoked}), tenant_id)
 
 
-def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
+def await_polls_if_unknown(store: Store, runtime: TaskRuntime, task_ids: Sequence[str]) -> None:
     """Wait until every worker has read these revocations, if one may be of an uncommitted call of any tenant."""
-    from outbox_core.subscriptions.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.engine.store.workers import may_have_workers  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
 
     task_ids = [task_id for task_id in task_ids if None in tenants_to_search(task_id)]
     has_tenants = task_ids and any(tenant_id != DEFAULT_TENANT for tenant_id in store.maintenance.tenants("", 2))
-    if not has_tenants or not may_have_workers(store):
+    if not has_tenants or not may_have_workers(store.workers):
         return
     if set(task_ids) - {task.task_id for task in store.part(MongoResults).tasks(task_ids)}:
         runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
@@ -249,18 +254,25 @@ def _likely_tenants(unfinished: Sequence[str]) -> list[str]:
     return list(tenants)[:_MAX_LIKELY_TENANTS]
 
 
-def _revoke_matches(store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None) -> list[Revoked]:
+def _revoke_matches(
+    store: Store, runtime: TaskRuntime, task_ids: Sequence[str], tenant_id: str | None
+) -> list[Revoked]:
     """Cancel the unfinished matches whose calls would have these ids."""
+    from outbox_core.tasks.store.matches import MongoMatches  # noqa: PLC0415
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     call_ids = list(filter(may_be_call_id, task_ids))
     if not call_ids:
         return []
     called = {task.task_id for task in store.part(MongoResults).tasks(call_ids, tenant_id)}
-    matches = store.part(MongoSearch).matches([call_id for call_id in call_ids if call_id not in called], tenant_id)
+    matches = store.part(MongoMatches).with_ids([call_id for call_id in call_ids if call_id not in called], tenant_id)
     cancelled = [match for match in matches if match.is_unfinished and _cancel_match(store, runtime, match)]
     return [Revoked(match.tenant_id, match.task_id, match.queue.name, claimed=False) for match in cancelled]
 
 
-def _cancel_match(store: Store, runtime: Runtime, match: StoredEffect) -> bool:
+def _cancel_match(store: Store, runtime: TaskRuntime, match: StoredEffect) -> bool:
+    from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects  # noqa: PLC0415
+
     tenant = store.tenant(match.tenant_id)
     request = operator_request("outbox", "its task was cancelled", runtime.entropy.token())
 

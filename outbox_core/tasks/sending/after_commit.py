@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 _log = logging.getLogger("outbox.relay")
 
@@ -29,7 +29,7 @@ _ROWS_PER_WRITE = 100
 class PendingRows:
     """An `on_commit` function that stores rows as the relay does, so the ids that their sender has stay valid."""
 
-    def __init__(self, store: Store, runtime: Runtime, payloads: Iterable[str]) -> None:
+    def __init__(self, store: Store, runtime: TaskRuntime, payloads: Iterable[str]) -> None:
         self._store = store
         self._runtime = runtime
         self.payloads = list(payloads)

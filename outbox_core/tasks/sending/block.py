@@ -18,7 +18,8 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.reused_ids import failing_last
 from outbox_core.common.sql_sessions import is_async_sql_session, unscoped
 from outbox_core.engine.model.effect import NewTask
-from outbox_core.engine.run.running import assigned, current_transaction
+from outbox_core.engine.model.transactions import current_transaction
+from outbox_core.engine.run.running import assigned
 from outbox_core.errors import DefinitiveError, OutboxError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.sending.joining import transaction_of

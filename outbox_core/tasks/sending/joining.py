@@ -10,7 +10,7 @@ from outbox_core.common.django_schemas import django_connections
 from outbox_core.common.django_threads import mongo_sessions
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.effect import DEFAULT_TENANT
-from outbox_core.engine.run.running import current_transaction
+from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks import framework

@@ -22,7 +22,6 @@ from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.engine.workflows.ending import STORE_RESULT
 from outbox_core.errors import InvalidInputError, OutboxError
-from outbox_core.running.builtins import register_builtins
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import extend_canvas, relayed
@@ -34,19 +33,17 @@ from outbox_core.tasks.headers import NEW_KEYWORDS
 from outbox_core.tasks.ids import new_task_id, ordered_id
 from outbox_core.tasks.internals import (
     add_async_methods,
-    add_attributes,
     default_options,
     divert_send_task,
     extend_current_task,
     filter_result_states,
-    on_finalize,
     publisher,
     wrap_backends,
     wrap_result_revoke,
 )
 from outbox_core.tasks.no_broker import has_no_broker
 from outbox_core.tasks.origins import current_origin, inherited_tags
-from outbox_core.tasks.results import OutboxBackend, bind_to_tenant, noting_results
+from outbox_core.tasks.results import OutboxBackend, bind_to_tenant, noting_results, restored_result
 from outbox_core.tasks.sending.broker import Broker
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.confirming import confirmed
@@ -69,8 +66,6 @@ from outbox_core.tasks.task import calling_task, context_task, is_durable, is_in
 from outbox_core.tasks.threads import check_thread_tenant
 from outbox_core.tasks.waits import NotTakenError
 from outbox_core.telemetry.logs import escape_logs
-from outbox_core.workflows.api import StepAttribute
-from outbox_core.workflows.sent import restored_result
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -93,12 +88,10 @@ def extend_sending(app: Any) -> None:
     extend_canvas()
     extend_replace()
     escape_logs()
-    add_attributes(StepAttribute())
     add_async_methods(RESULT_METHODS, SIGNATURE_METHODS)
     wrap_result_revoke(noting_results)
     filter_result_states(confirmed)
     extend_current_task(context_task)
-    on_finalize(app, partial(register_builtins, app))
 
 
 def _publish_with_id(

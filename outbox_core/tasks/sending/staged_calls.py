@@ -14,16 +14,14 @@ from outbox_core.engine.model.hints import hint_due, hint_tasks
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.errors import ContentionError, OutboxError
 from outbox_core.events.staged_events import EventRelay
-from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.tasks.sql.merged import copying_results, merged_into
-from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 _log = logging.getLogger("outbox.relay")
 
@@ -31,9 +29,11 @@ _CONFLICT_WAIT_S = 0.02
 
 
 def relay_staged(
-    store: Store, runtime: Runtime, keys: Collection[StagedKey], *, is_retry: bool = False
+    store: Store, runtime: TaskRuntime, keys: Collection[StagedKey], *, is_retry: bool = False
 ) -> set[StagedKey]:
     """Complete one batch of these keys' work, and return the keys that need another. Raises TransientError."""
+    from outbox_core.events.store.staged import MongoStagedEvents  # noqa: PLC0415
+
     more: set[StagedKey] = set()
     if tenant_ids := sorted(key.tenant_id for key in keys if not key.unique_key):
         relay = EventRelay(store.group(tenant_ids).part(MongoStagedEvents), store.tenant, runtime)
@@ -43,7 +43,9 @@ def relay_staged(
     return more
 
 
-def _merge_calls(store: Store, runtime: Runtime, keys: Collection[StagedKey], *, wakes: bool = False) -> set[StagedKey]:
+def _merge_calls(
+    store: Store, runtime: TaskRuntime, keys: Collection[StagedKey], *, wakes: bool = False
+) -> set[StagedKey]:
     tenant_ids = sorted({key.tenant_id for key in keys})
     effects = store.group(tenant_ids).effects
     with store.tenant(tenant_ids[0]).transactions.begin() as transaction:
@@ -60,11 +62,13 @@ def _merge_calls(store: Store, runtime: Runtime, keys: Collection[StagedKey], *,
     return set() if done.is_complete else set(keys)
 
 
-def confirm_results(store: Store, runtime: Runtime, calls: Sequence[NewTask], results: Mapping[str, Any]) -> None:
+def confirm_results(store: Store, runtime: TaskRuntime, calls: Sequence[NewTask], results: Mapping[str, Any]) -> None:
     """Merge committed calls whose results have got another task's id, and correct those whose task has started.
 
     The sender does this itself, because it could not learn later what a worker has decided. Never raises a store error.
     """
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     deadline = runtime.clock.monotonic() + BLOCKED_WRITE_TIME.total_seconds()
     undecided = {call.task_id: StagedKey(call.tenant_id, unique_of(call).key) for call in calls}
     with suppress(OutboxError):  # The transaction has committed, and a worker will merge its calls.
@@ -81,7 +85,7 @@ def confirm_results(store: Store, runtime: Runtime, calls: Sequence[NewTask], re
                 results[call_id].duplicate = call_id in merged
 
 
-def unblock_and_relay(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> None:
+def unblock_and_relay(store: Store, runtime: TaskRuntime, tenant_ids: Sequence[str]) -> None:
     """Pass on the tenants' free ordering keys, and complete their staged work for about SLICE_TIME."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     effects = store.group(tenant_ids).effects

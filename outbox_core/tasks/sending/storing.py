@@ -12,8 +12,8 @@ from weakref import ref
 
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.hints import hint_tasks
+from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.engine.run.batch_writes import note_batch_write
-from outbox_core.engine.run.running import current_transaction
 from outbox_core.engine.workflows.chord_writes import ChordStarted
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import (
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import Enqueued, NewTask
     from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 
 def enqueue_tasks(
-    store: Store, runtime: Runtime, tasks: Sequence[NewTask], within: object = None
+    store: Store, runtime: TaskRuntime, tasks: Sequence[NewTask], within: object = None
 ) -> frozenset[str] | None:
     """Store tasks, and send hints once they are committed. `within` is an OutboxTransaction, a session or None.
 
@@ -76,7 +76,7 @@ def _is_step_call() -> bool:
 
 
 def _resolve(
-    store: Store, runtime: Runtime, tasks: Sequence[NewTask], stored: Enqueued, duplicates: frozenset[str] | None
+    store: Store, runtime: TaskRuntime, tasks: Sequence[NewTask], stored: Enqueued, duplicates: frozenset[str] | None
 ) -> Callable[[], None] | None:
     """Complete the results. Returns what must be called after the commit, if any id is only expected."""
     results = resolve_results(tasks, stored.merged, duplicates)
@@ -101,7 +101,7 @@ def is_current(transaction: Callable[[], object]) -> bool:
 
 
 def _enqueue_unique(
-    store: Store, effects: MongoEffectStore, runtime: Runtime, tasks: Sequence[NewTask]
+    store: Store, effects: MongoEffectStore, runtime: TaskRuntime, tasks: Sequence[NewTask]
 ) -> frozenset[str] | None:
     """Store the calls in a transaction of their own. The store recognizes one that is repeated."""
     tenant = store.tenant(tasks[0].tenant_id)
@@ -136,7 +136,7 @@ def _enqueue_unique(
 
 
 def _enqueue_with_retries(
-    store: Store, effects: MongoEffectStore, runtime: Runtime, tasks: Sequence[NewTask]
+    store: Store, effects: MongoEffectStore, runtime: TaskRuntime, tasks: Sequence[NewTask]
 ) -> frozenset[str] | None:
     tries = 0
     whole = any(isinstance(task.chord_write, ChordStarted) for task in tasks)

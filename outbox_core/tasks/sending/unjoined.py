@@ -9,10 +9,10 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.joining import is_in_transaction
 
 if TYPE_CHECKING:
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 
-def check_no_transaction(runtime: Runtime, method: str, advice: str = "", *, change: str = "") -> None:
+def check_no_transaction(runtime: TaskRuntime, method: str, advice: str = "", *, change: str = "") -> None:
     """Fail a check if a transaction is open. `method` is the name that `allow` exempts.
 
     `change` says what happens, if that name is not a method of the outbox.

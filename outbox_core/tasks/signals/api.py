@@ -43,7 +43,6 @@ from outbox_core.tasks.sql.rows import (
     texts_of_keys,
 )
 from outbox_core.tasks.sql.waiting_rows import awaiting_relay
-from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
@@ -197,6 +196,8 @@ class SignalMethods(OutboxBase):
         A signal can have the id of a call that the relay has merged into the task. Such a task knows only that it has
         other ids, so it waits for every row from before its timeout, which was `overdue` ago.
         """
+        from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
         texts = [text_of_signals(effect.task_id)]
         if unique_key:
             texts += [text_of_ordering_key(entity_key(unique_key).name), text_of_unique_key(unique_key)]

@@ -30,7 +30,6 @@ from outbox_core.tasks.signals.answer import Answer
 from outbox_core.tasks.signals.api import SignalMethods
 from outbox_core.tasks.signals.delivering import find_recipient
 from outbox_core.tasks.signals.entities import Signature, route_key, target_of
-from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -133,6 +132,8 @@ class _Question:
 
     def send(self, name: str, value: object) -> Answer:
         """Send the signal, or else fill in the answer that an earlier run of the workflow has recorded."""
+        from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
         outbox, target = self._outbox, self._target
 
         def send_signal() -> Answer:

@@ -45,7 +45,6 @@ from outbox_core.tasks.sending.reused import read_duplicates
 from outbox_core.tasks.sending.same_arguments import has_other_value
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.merged import followed
-from outbox_core.tasks.store.results import MongoResults
 from outbox_core.tasks.unstored import Waits, find_unstored
 
 if TYPE_CHECKING:
@@ -54,7 +53,7 @@ if TYPE_CHECKING:
     from outbox_core.common.checks import Checks
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.engine.workflows.steps import Recipient
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 _logger = logging.getLogger("outbox.run")
 
@@ -72,7 +71,7 @@ class InboxFullError(InvalidInputError):
 
 def send_signal(
     store: Store,
-    runtime: Runtime,
+    runtime: TaskRuntime,
     tenant_id: str | None,
     task_id: str,
     signal: Signal,
@@ -147,7 +146,7 @@ def _keep_inbox_open(store: Store, recipient: Recipient, signal: Signal) -> None
 
 
 def _send_to_canvas(
-    store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object
+    store: Store, runtime: TaskRuntime, tenant_id: str | None, task_id: str, signal: Signal, within: object
 ) -> bool:
     """Store the delivery of a relayed signal whose task comes later in a canvas. Returns False if it does not."""
     for searched in tenants_to_search(task_id, tenant_id):
@@ -230,6 +229,8 @@ def find_recipient(store: Store, tenant_id: str | None, task_id: str, signal_id:
 
 def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient | None:
     """Find a task in the given tenant, or else in the current one or the only one that has it."""
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     tenant = store.tenant(tenant_id or current_tenant.get())
     read = partial(tenant.effects.recipient, task_id, signal_id=signal_id)
     recipient = read()

@@ -31,12 +31,11 @@ from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sending.unique import expect_merge
 from outbox_core.tasks.signals.delivering import headers_of, send_signal
 from outbox_core.tasks.sql.rows import encode_row
-from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from outbox_core.engine.store.store import Store
     from outbox_core.engine.workflows.steps import Signal
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
 
 
 class Signature(Protocol):
@@ -107,12 +106,14 @@ def route_key(call: NewTask, signal_id: str) -> str:
 
 
 def send_to_entity(
-    store: Store, runtime: Runtime, call: NewTask, signal: Signal, *, may_repeat: bool, is_late: bool = False
+    store: Store, runtime: TaskRuntime, call: NewTask, signal: Signal, *, may_repeat: bool, is_late: bool = False
 ) -> bool | None:
     """Like `send_signal`, for an entity. Raises CallEndedError while its call is ending, or its undos are running.
 
     A signal with a new, random id cannot be repeated, so it needs no route.
     """
+    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
+
     effects = store.tenant(call.tenant_id).effects
 
     def reroute(old_id: str, new_id: str) -> str:

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.engine.model.effect import Effect
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.tasks.api import TaskMethods
+    from outbox_core.tasks.runtime import TaskRuntime
 
 
 def require_session(within: object, *, is_async: bool) -> object:
@@ -113,7 +113,7 @@ def _eager_receipt(name: str, session: object, task: Any, own_arguments: int) ->
     return Receipt(name, effect_id, key, datetime.now(UTC), DONE_TTL, task_arguments, own_arguments, run_mark)
 
 
-def _name_of(runtime: Runtime, effect: Effect) -> str:
+def _name_of(runtime: TaskRuntime, effect: Effect) -> str:
     """An effect may have a shortened name, which `allow` does not use."""
     handler = runtime.tasks.get(effect.name) if effect.call else None
     return handler.name_and_queue(effect.queue)[0] if handler else effect.name
@@ -144,7 +144,7 @@ def _short_hash(value: object) -> int:
     return int(Fingerprint(value).digest[: HASH_BITS // 4], 16)
 
 
-def _id_window(runtime: Runtime, effect: Effect) -> timedelta:
+def _id_window(runtime: TaskRuntime, effect: Effect) -> timedelta:
     """A call that may be delivered again keeps its id for the week, whatever its task's retention is."""
     if effect.call is None or effect.call.origin or effect.keeps_id:
         return DONE_TTL

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.mongo.relay_session import TransactionsWithRelays
     from outbox_core.engine.store.store import Store
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
     from outbox_core.tasks.sql.rows import SqlCalls, TakenRows
 
     Content = list[NewTask] | SqlSignal | TenantEvent
@@ -85,7 +85,7 @@ class _Batch(NamedTuple):
 class Relay:
     """One worker's relay. The table lets one at a time take rows, which keeps them in order."""
 
-    def __init__(self, calls: SqlCalls, store: Store, runtime: Runtime) -> None:
+    def __init__(self, calls: SqlCalls, store: Store, runtime: TaskRuntime) -> None:
         self._calls = calls
         self._store = store
         self._runtime = runtime
@@ -168,7 +168,7 @@ class Relay:
         return self._failures[1] >= _MAX_FAILURES
 
 
-def set_aside(store: Store, runtime: Runtime, row: SqlRow, error: Exception, queue: str = "") -> None:
+def set_aside(store: Store, runtime: TaskRuntime, row: SqlRow, error: Exception, queue: str = "") -> None:
     """Keep a row that cannot be stored in a call of `RELAY`, which tries again and then fails with the cause."""
     task_id = f"relay:{row.row_id}:{sha256(row.payload.encode()).hexdigest()[:16]}"
     args = [row.age.total_seconds(), packed(row.payload)]
@@ -220,7 +220,7 @@ def row_set_aside(age_s: float, text: str, waited: timedelta) -> SqlRow:
     return SqlRow(0, unpacked(text), timedelta(seconds=age_s) + waited)
 
 
-def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
+def store_set_aside(store: Store, runtime: TaskRuntime, row: SqlRow) -> None:
     """Store the row of a call of `RELAY`. Raises RetryLater, or a DefinitiveError for its dead letter."""
     try:
         store_rows(store, runtime, [row])
@@ -233,7 +233,7 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
         ) from None
 
 
-def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow], hold: Hold | None = None) -> None:
+def store_rows(store: Store, runtime: TaskRuntime, rows: Sequence[SqlRow], hold: Hold | None = None) -> None:
     """Store rows in their order. Safe to repeat.
 
     Only a single row is tried again after a TransientError, and with a `hold` not if a document is locked.
@@ -341,7 +341,7 @@ def _repeats(call: NewTask, first: NewTask | None) -> bool:
 
 
 def _write(
-    store: Store, runtime: Runtime, contents: Sequence[Content], opened: OutboxTransaction
+    store: Store, runtime: TaskRuntime, contents: Sequence[Content], opened: OutboxTransaction
 ) -> list[tuple[NewTask, str]]:
     """Returns each call that was not stored before, with the id of the task that runs for it."""
     added: list[tuple[NewTask, str]] = []
@@ -368,7 +368,9 @@ def _write(
     return added
 
 
-def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction) -> Enqueued:
+def enqueue_relayed(
+    store: Store, runtime: TaskRuntime, calls: Sequence[NewTask], opened: OutboxTransaction
+) -> Enqueued:
     """Store calls whose senders have their ids already. The caller checks the duplicates."""
     effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
     stored = effects.enqueue(calls, opened.transaction)
@@ -381,7 +383,7 @@ def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], op
     return stored
 
 
-def _revoke_late(store: Store, runtime: Runtime, added: Sequence[tuple[NewTask, str]]) -> None:
+def _revoke_late(store: Store, runtime: TaskRuntime, added: Sequence[tuple[NewTask, str]]) -> None:
     """Apply the revocations that were made during the transaction, and so found no task."""
     keys = [key for call, _ in added for key in call.revocation_keys()]
     revocations = store.maintenance.revoked(keys) if keys else {}

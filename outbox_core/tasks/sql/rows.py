@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from hashlib import sha256
@@ -25,7 +24,7 @@ from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.steps import Signal, plain_message, require_name
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
 from outbox_core.events.model import TenantEvent
-from outbox_core.events.rows import decode_event, event_fields
+from outbox_core.events.rows import DAMAGE, EVENT_FORMAT, decode_event, describe_event
 from outbox_core.tasks.framework import AfterCommit
 
 if TYPE_CHECKING:
@@ -37,14 +36,10 @@ if TYPE_CHECKING:
 
 STORE_CHUNK = "outbox.store_chunk"
 FORMAT = 1
-EVENT_FORMAT = 2
-"""Only events have this format, so that an earlier release still relays calls and signals."""
 
 UNDO_FORMAT = 3
 """The format of calls of which one has an undo. Release 0.7.0 refuses it, because it would drop the undo."""
 
-_ESCAPED_DEL = re.compile(r"(\\\\)|\\u007f")
-"""Also matches an escaped backslash, so that the text after one is left alone."""
 
 MAX_ROW_BYTES = 10_000_000
 """The table's check constraint."""
@@ -226,13 +221,6 @@ def encode_signal(sent: SqlSignal) -> str:
     return _payload(signal=[*fields, True] if signal.is_question else fields)
 
 
-def encode_event(published: TenantEvent) -> str:
-    """Return the row of an event."""
-    payload = _payload(format=EVENT_FORMAT, **event_fields(published))
-    # Escaped, DEL takes six bytes, which could exceed the size of a row. Other text grows at most threefold.
-    return _ESCAPED_DEL.sub(lambda found: found[1] or "\x7f", payload) if r"\u007f" in payload else payload
-
-
 def texts_about(task_id: str, tenant_id: str | None) -> list[str]:
     """Return the texts that mark the row of a task, and those of its signals.
 
@@ -287,11 +275,6 @@ def describe_row(payload: str) -> str:
     if chord := next((task.chord_write for task in content if task.chord_write), None):
         return f"the chord {chord.chord_id:.200}"
     return f"the call {content[0].bot_id}[{content[0].task_id}]"
-
-
-def describe_event(published: TenantEvent) -> str:
-    """Say which event this is, without its data."""
-    return f"the event {published.event.event_id} of tenant {published.tenant_id}"
 
 
 def _payload(**content: object) -> str:
@@ -350,15 +333,7 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | Tena
             if "signal" in content:
                 return _signal(*content["signal"])
             return decode_calls(content["calls"], age)
-    except (
-        ValueError,
-        TypeError,
-        LookupError,
-        AttributeError,
-        OverflowError,
-        RecursionError,
-        DefinitiveError,
-    ) as error:
+    except DAMAGE as error:
         # Its message could quote an argument.
         raise DefinitiveError(f"it is damaged, or was not written by the outbox ({type(error).__name__})") from None
     raise DefinitiveError(f"it has format {version}, and this release reads up to {UNDO_FORMAT}; upgrade the workers")

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.effect import NewTask
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.tasks.runtime import TaskRuntime
     from outbox_core.tasks.sql.rows import SqlCalls
 
 _PAUSE_S = 5.0
@@ -37,7 +37,7 @@ class WaitingRows:
         self.error: TransientError | None = None
         """Why the last answer is not known."""
 
-    def exist(self, calls: SqlCalls, runtime: Runtime, texts: Sequence[str]) -> bool | None:
+    def exist(self, calls: SqlCalls, runtime: TaskRuntime, texts: Sequence[str]) -> bool | None:
         """Return whether a committed row has one of the texts, or None if that is not known."""
         if runtime.clock.monotonic() < self._ask_at:
             return None
@@ -49,7 +49,7 @@ class WaitingRows:
         self.error = None
         return found
 
-    def add(self, calls: SqlCalls, runtime: Runtime, payloads: Sequence[str]) -> bool:
+    def add(self, calls: SqlCalls, runtime: TaskRuntime, payloads: Sequence[str]) -> bool:
         """Add rows, and return whether that has succeeded. If they are also stored directly, their ids count once."""
         try:
             calls.insert_and_commit(payloads)
@@ -58,16 +58,16 @@ class WaitingRows:
             return False
         return True
 
-    def warn(self, runtime: Runtime, consequence: str) -> None:
+    def warn(self, runtime: TaskRuntime, consequence: str) -> None:
         """Log what follows from the last failure, at most once an hour."""
         if runtime.log_throttle.is_time(f"{consequence} {type(self.error)}", runtime.clock.monotonic()):
             _log.warning("%s, because PostgreSQL cannot be used: %s", consequence, self.error)
 
-    def report(self, runtime: Runtime, detail: str) -> None:
+    def report(self, runtime: TaskRuntime, detail: str) -> None:
         """Report that work goes on without knowing whether earlier work waits for the relay."""
         runtime.checks.report(Check.RELAY_NOT_CHECKED, "", detail)
         self.warn(runtime, detail)
 
-    def _note_failure(self, runtime: Runtime, error: TransientError) -> None:
+    def _note_failure(self, runtime: TaskRuntime, error: TransientError) -> None:
         self.error = error
         self._ask_at = runtime.clock.monotonic() + _PAUSE_S

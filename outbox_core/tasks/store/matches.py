@@ -30,7 +30,7 @@ from outbox_core.tasks.scan import CountsBySubscription
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from pymongo.database import Database
+    from outbox_core.engine.store.store import Store
 
 MAX_COUNTED = 25_000
 """The most effects that one count of a subscription's work reads."""
@@ -49,8 +49,8 @@ _WAITING = [State.PENDING.value, State.BLOCKED.value, State.PAUSED.value]
 class MongoMatches:
     """Reads across tenants. Every call may raise TransientError."""
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
-        self._database = database.with_options(codec_options=TOLERANT)
+    def __init__(self, store: Store) -> None:
+        self._database = store.database.with_options(codec_options=TOLERANT)
         self._effects = self._database[EFFECTS]
 
     def task_names(self) -> frozenset[str]:
@@ -120,7 +120,7 @@ class MongoMatches:
     def count_by_subscription(
         self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
     ) -> CountsBySubscription | None:
-        """See `Search.count_by_subscription`."""
+        """See `MongoSearch.count_by_subscription`."""
         states = [State.FAILED.value] if failed else _WAITING
         query: dict[str, Any] = {"bot_id": name}
         if tenant_ids is not None:

@@ -35,15 +35,12 @@ if TYPE_CHECKING:
 
 
 class MongoResults:
-    """As in Celery, a task's id is enough to find its result. Every call may raise TransientError.
-
-    A `ResultStore` on MongoDB.
-    """
+    """As in Celery, a task's id is enough to find its result. Every call may raise TransientError."""
 
     def __init__(self, store: Store) -> None:
         self._database = store.database.with_options(codec_options=TOLERANT)
         self._latest = self._database.with_options(read_concern=LOCAL)
-        self._matches = MongoMatches(store.database)
+        self._matches = store.part(MongoMatches)
 
     def tasks(
         self, task_ids: Sequence[str], tenant_id: str | None = None, *, latest: bool = False

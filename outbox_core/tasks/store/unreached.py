@@ -30,10 +30,7 @@ _OPEN = {"kind": TASK, "state": {"$in": [state.value for state in (*UNFINISHED, 
 
 
 class MongoUnreached:
-    """The tasks that canvases will call later, in all tenants. Each method can be repeated after a TransientError.
-
-    An `UnreachedStore` on MongoDB.
-    """
+    """The tasks that canvases will call later, in all tenants. Each method can be repeated after a TransientError."""
 
     def __init__(self, store: Store) -> None:
         self._database = store.database.with_options(codec_options=TOLERANT)

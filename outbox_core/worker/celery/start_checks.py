@@ -11,7 +11,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.engine.model.workers import CODE_FIELDS
 from outbox_core.errors import ConfigurationError, OutboxError
-from outbox_core.handlers import registry
+from outbox_core.subscriptions.bots import registry
 from outbox_core.tasks.awaiting import replies_by_message
 from outbox_core.tasks.no_broker import has_no_broker
 from outbox_core.tasks.periodic.entries import LEFT_TO_BEAT, NOT_DURABLE

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.run.pool import Duties, Pool
     from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.subscriptions.store.group import Undrained
 
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.settle.held import HeldJobs
     from outbox_core.engine.store.announcing import Announcing
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.worker.draining.direct import DirectLaunches
 
 

@@ -11,7 +11,7 @@ from outbox_core.engine.dispatch.pacing import TenantQueue
 from outbox_core.engine.run.loop import IDLE, Loop
 from outbox_core.engine.run.pool import PoolCall
 from outbox_core.errors import OutboxError
-from outbox_core.handlers import observers
+from outbox_core.observers.observers import longest_limit, observers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -60,7 +60,7 @@ class ConsumerPolls:
             self._again[key] = submitted
         if not submitted:
             limits = self._outbox.settings.limits
-            time_limit = observers.longest_limit(limits) + limits.slice_time + limits.kill_grace
+            time_limit = longest_limit(observers, limits) + limits.slice_time + limits.kill_grace
             self._pool.submit([PoolCall("poll_consumer", key, time_limit.total_seconds(), partial(self._finish, key))])
 
     def _finish(self, key: tuple[str, str], more: object) -> None:

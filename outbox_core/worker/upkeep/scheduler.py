@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from outbox_core.tasks.periodic.firing import Entries
 
 _TURN_S = 0.1

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.keys.staged import StagedKey
     from outbox_core.engine.run.pool import Pool
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 _log = logging.getLogger("outbox.relay")
 

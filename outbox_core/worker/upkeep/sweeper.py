@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.polled import Polled
     from outbox_core.engine.store.polling import Polling
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
 
 _STEP = "deadlines"
 _GAP = timedelta(milliseconds=200)

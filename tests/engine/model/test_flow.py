@@ -8,11 +8,11 @@ from unittest import mock
 import pytest
 
 from outbox_core import ConfigurationError, InvalidInputError, Outbox, bot
-from outbox_core import handlers as bots
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.upkeep.ticks import dispatch_slices
+from outbox_core.subscriptions import bots
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import STANDARD_BACKOFF
 from tests.engine.world import first_letter

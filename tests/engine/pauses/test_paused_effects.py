@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import TransientError
+from outbox_core.observers.cards import Card
 from outbox_core.operations.upkeep.ticks import dispatch_slices, repair_undrained
 from outbox_core.subscriptions.pausing import pause_work, resume_work
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
@@ -23,8 +23,8 @@ from tests.harness.faults import with_calls
 from tests.simulation.play import append, drain_whole, run_turn, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Run
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
 
 pytestmark = pytest.mark.promise("O09")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 

@@ -25,7 +25,7 @@ from tests.harness.examples import subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.on_mongo import MongoHarness
 
 pytestmark = pytest.mark.quick

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.boards.model import Binding, Board
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key, projection_key
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import BotOverstayedError
+from outbox_core.observers.cards import Card
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.subscribing import add_subscription
 from tests.harness.base import ACME

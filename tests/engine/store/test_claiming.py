@@ -1,4 +1,4 @@
-"""The contract of `EffectStore` for claims and leases, on both stores."""
+"""The contract of `MongoEffectStore` for claims and leases, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract of `EffectStore` for inserting and reading effects, on both stores."""
+"""The contract of `MongoEffectStore` for inserting and reading effects, on both stores."""
 
 from __future__ import annotations
 

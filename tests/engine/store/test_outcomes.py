@@ -1,4 +1,4 @@
-"""The contract of `EffectStore` for settling, on both stores."""
+"""The contract of `MongoEffectStore` for settling, on both stores."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.workflows.store.pages import is_page
+from outbox_core.engine.workflows.pages import is_page
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.data import DataChanger, Retention
 from tests.simulation.crash.plays import CLAIM, shared_claims

@@ -15,7 +15,7 @@ import pytest
 from pymongo.errors import PyMongoError
 
 from outbox_core.boards.api import Boards
-from outbox_core.boards.model import Binding, Board, Card, CardChange
+from outbox_core.boards.model import Binding, Board, CardChange
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.ids import join_key
 from outbox_core.engine.limits.claiming.admission import Admission
@@ -35,6 +35,7 @@ from outbox_core.errors import (
 from outbox_core.events.append import append_events, append_in_session
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.observers.cards import Card
 from outbox_core.operations.audit import repair_tenant
 from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.schema.steps import MongoSchema

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Document, Harness
     from tests.harness.faults import Fault
     from tests.simulation.crash.plays import Play

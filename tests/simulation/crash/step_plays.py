@@ -12,7 +12,6 @@ from types import SimpleNamespace
 from celery import Celery, group
 
 from outbox_core import DurableTask, StepTimeoutError
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import DEFAULT_EVENT_BYTES, DONE_TTL
 from outbox_core.engine.model.chunks import chunk_ids
@@ -22,11 +21,11 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.observers.cards import Card
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.running.app_tasks import AppTasks
-from outbox_core.running.builtins import register_builtins
+from outbox_core.running.builtins import extend_app, register_builtins
 from outbox_core.tasks.api import TaskMethods
-from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.signals.api import SignalMethods
 from outbox_core.tasks.sql.waiting_rows import WaitingRows
 from tests.simulation.crash.plays import CLAIM, Handlers, Play, shared_claims
@@ -54,7 +53,7 @@ class _ActorOutbox(TaskMethods, SignalMethods):
 
 app = Celery("crash-steps", broker="memory://", task_cls=DurableTask, set_as_current=False)
 app.outbox = _ActorOutbox()
-extend_sending(app)
+extend_app(app)
 register_builtins(app)
 _TASKS = app.outbox.tasks = AppTasks(app)
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 from celery import Celery, chord
 
 from outbox_core import DurableTask, Outbox
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.flow import NO_FLOW
@@ -19,10 +18,11 @@ from outbox_core.engine.run.slice import run_slice
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.workflows.chords import CHECK, END
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
+from outbox_core.observers.cards import Card
 from outbox_core.running.app_tasks import AppTasks
+from outbox_core.running.builtins import extend_app
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.sending.calls import build_call
-from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Handlers, Play, shared_claims
@@ -31,7 +31,7 @@ _actor = ContextVar("actor")
 app = Celery("crash", broker="memory://", task_cls=DurableTask, set_as_current=False)
 app.outbox = Outbox.local(bots={})
 app.outbox.tenant = lambda _: _actor.get().store  # For the chunks of large calls.
-extend_sending(app)
+extend_app(app)
 
 
 def _step(self, *_args, retries=0, fails=False, **_kwargs):

@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import PollReport
     from outbox_core.observers.events import LifecycleEvent
     from outbox_core.observers.observers import Observation, Observer, Reconciliation
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Document
     from tests.harness.faults import FaultyStore
     from tests.oracle import Watcher

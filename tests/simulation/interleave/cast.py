@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.simulation.interleave.stage import Stage
 
     Judge = Callable[[], None]

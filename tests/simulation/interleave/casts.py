@@ -6,13 +6,13 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.append import append_events
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.observers.cards import Card
 from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import Step, drain_group, drain_tenant
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.subscriptions.bots import Run
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
 

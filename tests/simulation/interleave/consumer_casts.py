@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
 from outbox_core.boards.store.boards import MongoCards
-from outbox_core.feature_runtime import LifecycleListeners
 from outbox_core.observers.consumers import Poll, Start
 from outbox_core.observers.observers import Observer
 from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.observers.runtime import LifecycleListeners
 from outbox_core.observers.ticks import prune_lifecycle
 from tests.harness.base import ACME
 from tests.harness.examples import said
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.observers.consumers import PollReport
     from outbox_core.observers.events import LifecycleEvent
     from outbox_core.observers.observers import Observation, Reconciliation
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Document
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage

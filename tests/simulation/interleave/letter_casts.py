@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.store.store import Tenant
-    from outbox_core.feature_runtime import Runtime
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
 

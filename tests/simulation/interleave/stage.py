@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Settlement
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import Event
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.local.memory.clock import MemoryClock
     from outbox_core.subscriptions.bots import Bot, Run
+    from outbox_core.subscriptions.runtime import Runtime
     from tests.harness.base import Document
     from tests.simulation.interleave.scheduler import Actor, Scheduler
 

@@ -1,4 +1,4 @@
-"""The contract of `Maintenance` for finding due consumers and the tenants that have a stream."""
+"""The contract of `MongoMaintenance` for finding due consumers and the tenants that have a stream."""
 
 from __future__ import annotations
 

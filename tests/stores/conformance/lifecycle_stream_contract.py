@@ -1,4 +1,4 @@
-"""The contract of `LifecycleStream`."""
+"""The contract of `MongoLifecycleStream`."""
 
 from __future__ import annotations
 

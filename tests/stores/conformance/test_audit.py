@@ -1,4 +1,4 @@
-"""The contract of `AuditLog`, on both stores."""
+"""The contract of `MongoAuditLog`, on both stores."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import ContentionError
 from outbox_core.observers.events import CARD_DELETED, CARD_RESTORED
+from outbox_core.observers.store.stream import MongoLifecycleStream
 from tests.harness.lifecycle import AUDIT, deletion
 from tests.harness.surroundings import as_observed
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 def record(store: Tenant, change: LifecycleChange, by: str = "ann", why: str = "done") -> LifecycleEvent:
     with store.transactions.begin() as transaction:
         event = as_observed(store).stream.append(change, transaction)
-        store.part(MongoAuditLog).record(event, by, why, transaction)
+        store.part(MongoLifecycleStream).audit(event, by, why, transaction)
         transaction.commit()
     return event
 
@@ -40,7 +41,7 @@ def test_a_change_has_one_audit_record_with_who_made_it_and_ids_and_counts(harne
 def test_an_audit_record_is_rolled_back_with_its_transaction(harness: Harness) -> None:
     with harness.acme.transactions.begin() as transaction:
         event = as_observed(harness.acme).stream.append(deletion(1), transaction)
-        harness.acme.part(MongoAuditLog).record(event, "ann", "", transaction)
+        harness.acme.part(MongoLifecycleStream).audit(event, "ann", "", transaction)
     assert harness.raw(AUDIT) == []
     assert list(harness.acme.part(MongoAuditLog).rows()) == []
 
@@ -52,7 +53,7 @@ def test_a_second_audit_record_of_one_event_is_refused_and_aborts_its_transactio
     with store.transactions.begin() as transaction:
         as_observed(store).stream.append(deletion(2), transaction)
         with pytest.raises(ContentionError):
-            store.part(MongoAuditLog).record(event, "bob", "again", transaction)
+            store.part(MongoLifecycleStream).audit(event, "bob", "again", transaction)
     assert [row.by for row in store.part(MongoAuditLog).rows()] == ["ann"]
     assert as_observed(store).stream.head() == 1
 

@@ -1,4 +1,4 @@
-"""The contract of `BoardStore`, on both stores."""
+"""The contract of `MongoBoards`, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract of `CardStore`, on both stores."""
+"""The contract of `MongoCards`, on both stores."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.errors import CardNotFoundError, ContentionError
+from outbox_core.observers.cards import Card
 
 if TYPE_CHECKING:
     from outbox_core.engine.store.store import Tenant

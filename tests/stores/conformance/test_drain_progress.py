@@ -1,4 +1,4 @@
-"""The contract of `DrainProgress`, on both stores."""
+"""The contract of `MongoDrainProgress`, on both stores."""
 
 from __future__ import annotations
 

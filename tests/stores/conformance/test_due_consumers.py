@@ -1,3 +1,3 @@
-"""The contract of `Maintenance` for due consumers, on both stores."""
+"""The contract of `MongoMaintenance` for due consumers, on both stores."""
 
 from tests.stores.conformance.due_consumers_contract import *  # noqa: F403 - tests that PostgreSQL runs too

@@ -1,4 +1,4 @@
-"""The contracts of `EffectStore` and `ConsumerStore` for dead letters, on both stores (O01)."""
+"""The contracts of `MongoEffectStore` and `ConsumerStore` for dead letters, on both stores (O01)."""
 
 from __future__ import annotations
 

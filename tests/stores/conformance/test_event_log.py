@@ -1,4 +1,4 @@
-"""The contract of `EventLog`, on both stores."""
+"""The contract of `MongoEventLog`, on both stores."""
 
 from __future__ import annotations
 

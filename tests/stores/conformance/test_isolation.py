@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.boards.model import Binding, Board
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.checks import Checks
 from outbox_core.engine.keys.named import Named
@@ -50,8 +50,10 @@ from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import Backlog, EventRange, JournalEntry
 from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.events.store.staged import MongoStagedEvents
+from outbox_core.observers.cards import Card
 from outbox_core.observers.consumers import ConsumerSnapshot
 from outbox_core.observers.store.protocols import StreamPage
+from outbox_core.observers.store.stream import MongoLifecycleStream
 from outbox_core.operations.erasing.store.mongo import MongoTenantData
 from outbox_core.operations.events.store.erasing import MongoEventData
 from outbox_core.operations.retention.store.events import MongoRetention
@@ -158,7 +160,7 @@ class Victim:
         store.effects.mark_shutdown("stopped")
         self.event, self.parked = tell_many(store, 2)
         with store.transactions.begin() as transaction:
-            store.part(MongoAuditLog).record(self.event, "ann", "why", transaction)
+            store.part(MongoLifecycleStream).audit(self.event, "ann", "why", transaction)
             transaction.commit()
         self.lease = begun(store, "theirs")
         assert as_observed(store).consumers.acknowledge(self.lease, read=0, sequence=1)
@@ -685,7 +687,8 @@ ATTACKS: dict[str, Attack] = {
     "stream.prune": (lambda acme, _: as_observed(acme).stream.prune(9, timedelta(seconds=-9), 9), 0),
     "audit.record": (
         lambda acme, v: _raises(
-            InvariantError, lambda: _in_transaction(acme, lambda t: acme.part(MongoAuditLog).record(v.event, "", "", t))
+            InvariantError,
+            lambda: _in_transaction(acme, lambda t: acme.part(MongoLifecycleStream).audit(v.event, "", "", t)),
         ),
         True,
     ),
@@ -811,7 +814,7 @@ ATTACKS: dict[str, Attack] = {
         None,
     ),
     "event_data.add_batch": (
-        lambda acme, v: acme.part(MongoEventData).add_batch([f"{v.harness.other.tenant_id}|e1"], "acme|#batch|claim"),
+        lambda acme, v: acme.part(MongoEventLog).add_batch([f"{v.harness.other.tenant_id}|e1"], "acme|#batch|claim"),
         None,
     ),
     "task_data.give_places": (

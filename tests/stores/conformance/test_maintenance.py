@@ -1,4 +1,4 @@
-"""The contract of `Maintenance`, on both stores."""
+"""The contract of `MongoMaintenance`, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract of `PauseStore`, and of `EffectStore` for paused effects, on both stores."""
+"""The contract of `MongoPauses`, and of `MongoEffectStore` for paused effects, on both stores."""
 
 from __future__ import annotations
 

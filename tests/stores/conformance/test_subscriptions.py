@@ -1,4 +1,4 @@
-"""The contract of `SubscriptionStore`, on both stores."""
+"""The contract of `MongoSubscriptions`, on both stores."""
 
 from __future__ import annotations
 

@@ -13,9 +13,8 @@ from outbox_core.cli import outbox as cli
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.append import append_events
 from outbox_core.events.store.log import MongoEventLog
-from outbox_core.handlers import registry
 from outbox_core.schema.steps import MongoSchema
-from outbox_core.subscriptions.bots import Bot
+from outbox_core.subscriptions.bots import Bot, registry
 from tests.harness.examples import materialize, new_event
 
 

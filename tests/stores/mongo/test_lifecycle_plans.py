@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import Limits
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import ContentionError, UnclearCommitError
+from outbox_core.observers.cards import Card
 from outbox_core.observers.consumers import LetterState, Start
 from tests.harness.base import ACME
 from tests.harness.lifecycle import AUDIT, CURSORS, LEASE, LETTERS, begun, codes, lease, register, row, tell_many

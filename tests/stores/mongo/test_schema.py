@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from pymongo.errors import WriteError
 
-from outbox_core.boards.model import Board, Card
+from outbox_core.boards.model import Board
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.common.limits import Limits
 from outbox_core.engine.model.chunks import Chunk
@@ -25,6 +25,7 @@ from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.store.model import JOURNAL_ITEMS
 from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.events.store.schedules import MongoSchedules
+from outbox_core.observers.cards import Card
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.schema import steps as schema

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from pymongo import MongoClient, common
 
-from outbox_core.boards.model import Card
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.common.limits import Limits
 from outbox_core.engine.run.slice import run_slice
@@ -25,6 +24,7 @@ from outbox_core.engine.store.store import Store
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.observers.cards import Card
 from outbox_core.operations.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant

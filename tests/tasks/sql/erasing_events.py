@@ -3,8 +3,8 @@
 import pytest
 
 from outbox_core import DefinitiveError, Match
+from outbox_core.common.handlers import Registry
 from outbox_core.engine.model.flow import Flow
-from outbox_core.handlers import Registry
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.tasks.sql.relay import Relay
 from tests.tasks.sql.erasing import YES, Site

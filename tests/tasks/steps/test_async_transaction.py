@@ -11,9 +11,9 @@ from pymongo.errors import DuplicateKeyError, PyMongoError
 
 from outbox_core import InvalidInputError, Match, StrictModeError
 from outbox_core.dev import EmbeddedMongo
+from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import MongoTransaction
-from outbox_core.engine.run.running import current_transaction
 from outbox_core.errors import UnclearCommitError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.workflows.writer import StepWriter

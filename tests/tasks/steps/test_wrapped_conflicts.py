@@ -8,8 +8,8 @@ from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKeyError, OperationFailure, PyMongoError
 
 from outbox_core import ContentionError, InvalidInputError
+from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.engine.mongo.errors import conflict_in
-from outbox_core.engine.run.running import current_transaction
 from tests.tasks.steps.async_transactions import on_mongo, only
 from tests.waiting import wait_until
 

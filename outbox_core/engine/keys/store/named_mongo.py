@@ -42,7 +42,7 @@ _CLOCK_ERROR = timedelta(milliseconds=2)
 
 
 class NamedCalls(EffectCollections):
-    """The methods of `EffectStore` for calls that get their places late."""
+    """The methods for calls that get their places late."""
 
     def without_keys(
         self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str], before: int = 0

@@ -84,7 +84,7 @@ class _Plan:
 
 
 class StagedCalls(UniqueWrites):
-    """The methods of `EffectWriter` for staged calls."""
+    """The methods for staged calls."""
 
     def merge_staged(
         self, keys: Collection[StagedKey], transaction: Transaction, *, wakes: bool = False

@@ -29,7 +29,7 @@ _FRONT = 1
 
 
 class Turns(UniqueKeys):
-    """The method of `EffectStore` that gives a unique key to one call at a time."""
+    """The method that gives a unique key to one call at a time."""
 
     def take_key(self, transaction: Transaction, effect: Effect, claim_id: str, key: str) -> Turn:
         """Give a unique key to a claimed call, or make the call wait for it. Raises ClaimLostError."""

@@ -116,7 +116,7 @@ _OWN_CAPACITY = {"$max": [{"$sum": ["$burst"]}, {"$add": [1, {"$multiply": ["$ra
 
 
 def refunding(unused: Unused) -> Stages:
-    """Return the update that refunds the cost of unused permits; see `LimiterStore.give_back`."""
+    """Return the update that refunds the cost of unused permits; see `MongoLimiters.give_back`."""
     elapsed_ms = {"$max": [0, {"$subtract": ["$granted_at", unused.since]}]}
     refunded = {"$max": [0, {"$subtract": [unused.cost, {"$multiply": [elapsed_ms, "$rate", 0.001]}]}]}
     owed = {"$max": [0, {"$subtract": [{"$add": [_amount("$owed"), _amount("$debt")]}, refunded]}]}
@@ -124,7 +124,7 @@ def refunding(unused: Unused) -> Stages:
 
 
 def adding_cost(difference: float) -> Stages:
-    """Return the update of `LimiterStore.add_cost`."""
+    """Return the update of `MongoLimiters.add_cost`."""
     owed = {"$max": [0, {"$add": ["$owed", difference]}]}
     stages = (_settled("$rate", _OWN_CAPACITY), {"owed": owed}, _stored("$rate", _OWN_CAPACITY))
     return [{"$set": stage} for stage in stages]
@@ -199,7 +199,7 @@ def renewing_turns(until: datetime) -> Stages:
 
 
 def waiting_update(waiting: WaitingQueue) -> Stages:
-    """Return the update of `LimiterStore.set_waiting`."""
+    """Return the update of `MongoLimiters.set_waiting`."""
     queue = {"$literal": waiting.queue}
     own = {"queue": "$$this.queue", "tenant": "$$this.tenant", "until": waiting.until}
     changed = {"$map": {"input": "$places", "in": {"$cond": [{"$eq": ["$$this.queue", queue]}, own, "$$this"]}}}
@@ -247,7 +247,7 @@ def control_ids(keys: Collection[str]) -> list[str]:
 
 
 def operating(key: str, override: Override | None, hold: Hold | None, key_text: str | None = None) -> Stages:
-    """Return the update of `LimiterStore.operate`. An unchanged hold keeps its `held_at`."""
+    """Return the update of `MongoLimiters.operate`. An unchanged hold keeps its `held_at`."""
     until = hold.until if hold else None
     fields: dict[str, Any] = {
         "override": {"$literal": asdict(override) if override else None},

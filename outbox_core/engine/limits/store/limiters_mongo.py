@@ -35,10 +35,7 @@ if TYPE_CHECKING:
 
 
 class MongoLimiters:
-    """The reads and writes of limiters, and of their overrides and holds. Calls may raise TransientError.
-
-    A `LimiterStore` on MongoDB.
-    """
+    """The reads and writes of limiters, and of their overrides and holds. Calls may raise TransientError."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -85,17 +82,17 @@ class MongoLimiters:
         return [waking(key, now) for key in dict.fromkeys(keys) if codec.divided_mark(key)]
 
     def hold(self, key: str, length: timedelta, by: str) -> None:
-        """Implement `EffectStore.hold_limiter`."""
+        """Implement `MongoEffectStore.hold_limiter`."""
         with translated():
             self._limiters.update_one({"_id": key}, codec.holding(key, length, by), upsert=True)
 
     def wake(self, keys: Sequence[str]) -> None:
-        """Implement `EffectWriter.wake_lines`."""
+        """Implement `MongoEffectStore.wake_lines`."""
         update = codec.renewing_turns(estimated_now(self._database) + TURN_KEPT)
         self._write([*(UpdateOne({"_id": key}, update) for key in keys), *self._waking(keys)])
 
     def remaining_hold(self, key: str) -> timedelta:
-        """Implement `EffectStore.remaining_hold`."""
+        """Implement `MongoEffectStore.remaining_hold`."""
         with translated():
             found = self._limiters.find_one({"_id": key}, {"held_until": 1, "now": NOW}) or {}
         held_until = stored_time(found, "held_until")

@@ -74,10 +74,7 @@ def waking(prefix: str, now: datetime) -> UpdateMany:
 
 
 class MongoLines:
-    """The writes of lines, and of the calls in them. `queue` is never a parked one. Calls may raise TransientError.
-
-    A `LineStore` on MongoDB.
-    """
+    """The writes of lines, and of the calls in them. `queue` is never a parked one. Calls may raise TransientError."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database

@@ -69,8 +69,6 @@ class MongoSurveys:
     """The reads of a claim under limits. Each is usually one command, and may raise TransientError.
 
     Waiting effects are returned with the fields that a choice needs, and include writes that are not on a majority yet.
-
-    `Surveys` on MongoDB.
     """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:

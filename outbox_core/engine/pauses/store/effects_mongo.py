@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Pausing(EffectCollections):
-    """The methods of `EffectStore` for pauses."""
+    """The methods for pauses."""
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
         """Pause these subscriptions' effects among the first `limit` that are due. Return the count.

@@ -33,7 +33,7 @@ _MEMBERS_BATCH = 5_000
 
 
 class Chords(EffectCollections):
-    """The methods of `EffectStore` for chords."""
+    """The methods for chords."""
 
     def chord_checks(self, chords: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], ChordCheck]:
         """Return the state of each chord, given as a tenant id and a chord id. Expired chords are omitted.

@@ -14,7 +14,8 @@ from pydantic import TypeAdapter
 
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.process import PerProcess
-from outbox_core.engine.model.chunks import LARGE, Chunk
+from outbox_core.engine.model.chunks import Chunk
+from outbox_core.engine.workflows.pages import PAGE_PREFIX
 from outbox_core.engine.workflows.steps import StoredStep
 from outbox_core.engine.workflows.store.steps_codec import moves_signals, step_document
 from outbox_core.errors import DefinitiveError
@@ -32,9 +33,6 @@ Page = dict[int, StoredStep]
 
 CACHED_BYTES = 80 * 1024 * 1024
 """How much memory a process uses for decoded pages. A workflow whose pages need more reads them in every run."""
-
-_PREFIX = f"{LARGE}-page-"
-"""With this word in a step, an erasure by search knows that it cannot search the task."""
 
 
 class _Cache:
@@ -93,16 +91,11 @@ def page_ids_of(effect_id: str) -> dict[str, str]:
 
 
 def _id_prefix(effect_id: str) -> str:
-    return join_key(split_key(effect_id)[0], _PREFIX + _digest(effect_id))
+    return join_key(split_key(effect_id)[0], PAGE_PREFIX + _digest(effect_id))
 
 
 def _digest(text: str) -> str:
     return sha256(text.encode()).hexdigest()[:24]
-
-
-def is_page(chunk_id: str) -> bool:
-    """Return whether a chunk is a page."""
-    return split_key(chunk_id)[-1].startswith(_PREFIX)
 
 
 def with_pages(read: ReadChunks, workflow: Workflow) -> Workflow:

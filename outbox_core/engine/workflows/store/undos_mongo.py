@@ -21,7 +21,7 @@ _OF_UNIQUE_KEY = ["tenant_id", "event_id", "unique_key"]
 
 
 class UndoWrites(StepWrites, UniqueKeys):
-    """The methods of `EffectStore` for undos."""
+    """The methods for undos."""
 
     def record_undos(self, claim: Claim, undos: Mapping[int, Undo], *, has_undo: bool) -> None:
         """Write undos of the claim's only task by position, and whether it has any now. Raises as `record_step`."""

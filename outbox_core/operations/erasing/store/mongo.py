@@ -20,8 +20,7 @@ from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
-from outbox_core.engine.store.audit import AUDIT
-from outbox_core.engine.store.effects_codec import EFFECTS, REVOCATIONS, RUNS, revocations_filter
+from outbox_core.engine.store.effects_codec import AUDIT, EFFECTS, REVOCATIONS, RUNS, revocations_filter
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
 from outbox_core.engine.workflows.store.chords_codec import CHORDS
@@ -54,10 +53,7 @@ def naming(tenant_id: str) -> str:
 
 
 class MongoTenantData:
-    """Counts and deletes everything that one tenant has. Every call can be repeated, and may raise TransientError.
-
-    One tenant's `TenantData` on MongoDB.
-    """
+    """Counts and deletes everything that one tenant has. Every call can be repeated, and may raise TransientError."""
 
     def __init__(self, tenant: Tenant) -> None:
         self._database = tenant.database.with_options(codec_options=TOLERANT)

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import SHORTEST_RETENTION
-from outbox_core.engine.model.causes import is_batch_source
 from outbox_core.engine.model.chunks import CHUNK_CHECK
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.outcomes import DISCARDED, TransitionValues
@@ -18,7 +17,6 @@ from outbox_core.engine.mongo.client import TOLERANT, estimated_now
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.documents import ids_of
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS, KEPT_UNTIL, unlisted_chunks
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
@@ -46,10 +44,7 @@ _EVENT_ID = re.compile(r'"event_id": ?"([^"]+)", ?"seq"')
 
 
 class MongoEventData:
-    """Every call can be repeated, and may raise TransientError.
-
-    One tenant's `EventData` on MongoDB.
-    """
+    """Every call can be repeated, and may raise TransientError."""
 
     def __init__(self, tenant: Tenant) -> None:
         self._tenant = tenant.tenant_id
@@ -61,27 +56,6 @@ class MongoEventData:
         with translated():
             self._database["board_events"].update_many(self._with_ids([]), {"$set": {"erased": True}})
             self._database["ordering_keys"].delete_many(self._with_ids([]))
-
-    def add_batch(self, sources: Collection[str], batch: str) -> None:
-        """Record that a batch has had the data of these events, and of the events of these earlier batches.
-
-        Until the index is built, a batch of other batches' calls reads all of the tenant's events.
-        """
-        log = self._database["board_events"]
-        earlier = sorted(filter(is_batch_source, sources))
-        event_keys = set(sources).difference(earlier)
-        update = [{"$set": {"batches": {"$setUnion": [{"$ifNull": ["$batches", []]}, {"$literal": [batch]}]}}}]
-        if event_keys:
-            with translated():
-                log.update_many(self._with_ids(event_keys), update, hint=BY_ID)
-        if not earlier:
-            return
-        of_batches = {"tenant_id": self._tenant, "batches": {"$in": earlier, "$exists": True}}
-        with UnlessIndexIsPending(), translated():
-            log.update_many(of_batches, update, hint="by_batch")
-            return
-        with translated():
-            log.update_many(of_batches, update, hint="by_event_id")
 
     def erase_outcomes(self, event_ids: Collection[str], transaction: Transaction) -> None:
         """Discard the failed effects of these events, and remove the errors and results of all that have ended."""

@@ -69,10 +69,7 @@ WITHOUT_CONTENT = dict.fromkeys(
 
 
 class MongoEventSearch:
-    """Every call may raise TransientError. Effects are read without their arguments and results.
-
-    An `EventSearch` on MongoDB.
-    """
+    """Every call may raise TransientError. Effects are read without their arguments and results."""
 
     def __init__(self, store: Store) -> None:
         self._database = store.database.with_options(codec_options=TOLERANT)

@@ -22,8 +22,8 @@ from outbox_core.engine.mongo.client import TOLERANT, server_now
 from outbox_core.engine.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
 from outbox_core.engine.mongo.features import require_fit
 from outbox_core.engine.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.engine.store.audit import AUDIT
 from outbox_core.engine.store.audit_codec import audit_document
+from outbox_core.engine.store.effects_codec import AUDIT
 from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
 from outbox_core.errors import AccessDeniedError, ConfigurationError, TransientError
 from outbox_core.events.subscriptions import BOARD_MODE
@@ -226,7 +226,7 @@ def bots_in_use(database: Database[dict[str, Any]]) -> list[str]:
 class MongoRestore:
     """The database writes of a restore. Every call may raise TransientError.
 
-    The RestoreWriter, which makes a restored backup safe to run. No worker may run. Each write can be repeated.
+    It makes a restored backup safe to run. No worker may run. Each write can be repeated.
     """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:

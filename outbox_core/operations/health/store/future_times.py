@@ -45,8 +45,6 @@ class MongoFutureTimes:
     """Finds and corrects the times that were stored before the clock went back. Calls may raise TransientError.
 
     `now` is a server time that the caller has just read. Every write can be repeated.
-
-    The `FutureTimes` of MongoDB.
     """
 
     def __init__(self, store: Store) -> None:

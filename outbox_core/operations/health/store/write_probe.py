@@ -37,10 +37,7 @@ _NOT_ALLOWED = WriteRefusal(
 
 
 class MongoWriteProbe:
-    """Tries a write without changing any data.
-
-    The `WriteProbe` of MongoDB.
-    """
+    """Tries a write without changing any data."""
 
     def __init__(self, store: Store) -> None:
         self._database = store.database
@@ -97,3 +94,13 @@ class MongoWriteProbe:
             fix = "free disk space or raise the storage quota, or lift the block with `setUserWriteBlockMode`"
             return WriteRefusal(f"it answers {answer!r:.200}", fix)
         return None
+
+
+def advice_on_workers(probe: MongoWriteProbe, remedy: str, *, problem: str = "") -> str:
+    """Return a problem with the workers and its remedy, or else the refusal of writes that only makes it seem so."""
+    refusal = probe.refusal()
+    if refusal and not refusal.is_for_this_user:
+        return refusal.advice
+    if refusal:
+        remedy = f"{refusal.advice}; otherwise {remedy}"
+    return f"{problem}; {remedy}" if problem else remedy

@@ -54,9 +54,7 @@ class MongoLimitAdmin:
     """Its methods may raise TransientError.
 
     The limiters below a limiter are those of a whole limit's tenants and keys, or those of one tenant's keys. Reads of
-    their overrides and holds leave out what `LimiterStore.controls` still returns.
-
-    A `LimitAdmin` on MongoDB.
+    their overrides and holds leave out what `MongoLimiters.controls` still returns.
     """
 
     def __init__(self, store: Store) -> None:

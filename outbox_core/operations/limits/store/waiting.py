@@ -44,8 +44,6 @@ class MongoLimitedCalls:
     """Bounded reads of the calls that wait for limits. A returned call has only its place and its charges.
 
     The calls of the `paused` tenants are left out. Every method may raise TransientError.
-
-    The `LimitedCalls` of MongoDB.
     """
 
     def __init__(self, store: Store) -> None:

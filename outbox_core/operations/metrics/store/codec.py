@@ -12,12 +12,11 @@ from outbox_core.engine.model.dead_letters import LetterKind
 from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.engine.telemetry.meters import REST, Failure
 from outbox_core.observers.consumers import lag, resume_after
-from outbox_core.telemetry.metrics import ActiveAlarm, Activity, first_of, longest_of, sequence_or_zero
+from outbox_core.telemetry.metrics import Activity, first_of, longest_of, sequence_or_zero
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.engine.telemetry.meters import Target
     from outbox_core.telemetry.metrics import Overview
 
 
@@ -28,18 +27,6 @@ def activity_of(document: Mapping[str, Any]) -> Activity:
     done = sequence_or_zero(document.get("done"))
     failed = sequence_or_zero(document.get("failed"))
     return Activity(document["minute"], done, failed, failures)
-
-
-def active_alarm_of(alarm: str, document: Mapping[str, Any], target: Target | None = None) -> ActiveAlarm:
-    """Decode a stored alarm condition."""
-    since = document.get("since")
-    return ActiveAlarm(
-        alarm=alarm,
-        subject=str(document.get("subject", "")),
-        text=str(document.get("text", "")),
-        target=target,
-        since=since if isinstance(since, datetime) else None,
-    )
 
 
 def counters_of(documents: Iterable[Mapping[str, Any]]) -> dict[tuple[str, str], float]:

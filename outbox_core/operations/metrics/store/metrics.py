@@ -34,7 +34,6 @@ from outbox_core.observers.store.codec import LETTERS, OUTBOX, SEQUENCES
 from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 from outbox_core.operations.metrics.store.codec import (
     DeadCount,
-    active_alarm_of,
     activity_of,
     age_of,
     counters_of,
@@ -50,6 +49,7 @@ from outbox_core.telemetry.metrics import (
     ALARM_ACTIVE_FOR,
     FIGURES,
     Overview,
+    active_alarm_of,
     first_of,
     latest_ticks,
     longest_of,
@@ -103,6 +103,7 @@ class MongoMetricsStore(MongoMeters):
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)
+        self._store = store
         self._limited = store.part(MongoLimitedCalls)
 
     def activity(self) -> Sequence[Activity]:
@@ -122,9 +123,7 @@ class MongoMetricsStore(MongoMeters):
             return totals_of(self._of("counters").find(prefix_range(TOTALS)).sort([("since", 1), ("_id", 1)]))
 
     def task_counts(self, tenant_id: str | None, budget: int, *, all_work: bool = False) -> TaskCounts:
-        counter = TaskCounter(
-            self._of("trigger_effects"), tenant_id, server_now(self._database), budget, all_work=all_work
-        )
+        counter = TaskCounter(self._store, tenant_id, server_now(self._database), budget, all_work=all_work)
         with translated(), pymongo.timeout(_READ_S):
             return counter.count()
 
@@ -248,8 +247,6 @@ class MongoMetricsStore(MongoMeters):
         """Count the busy processes and the due effects of each stored queue and tenant. Running work comes first.
 
         Running calls are also grouped by their charges. Parked calls are left out.
-
-        Implement `DeploymentMetrics.demand`.
         """
         is_due = {"$lte": ["$not_before", now]}
         share = {"$divide": [1, {"$max": ["$batch_size", 1]}]}

@@ -11,6 +11,8 @@ from outbox_core.common.system import SystemClock
 from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
+from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.telemetry.task_runs import TaskCount, TaskCounts
 from outbox_core.operations.tasks.store.claimed import Claimed, read_claimed
 from outbox_core.tasks.states import TaskState, task_state
@@ -19,7 +21,7 @@ from outbox_core.tasks.store.matches import MongoMatches
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from pymongo.collection import Collection
+    from outbox_core.engine.store.store import Store
 
 _INDEXED_STATES = (State.PENDING, State.FAILED, State.BLOCKED, State.PAUSED)
 """The states in the index `tasks_by_name`. It omits running tasks, which halves the writes to it."""
@@ -42,12 +44,11 @@ class TaskCounter:
     With `all_work`, it also counts bots and projections, and keeps the tenants apart.
     """
 
-    def __init__(
-        self, effects: Collection[dict[str, Any]], tenant_id: str | None, now: datetime, budget: int, *, all_work: bool
-    ) -> None:
+    def __init__(self, store: Store, tenant_id: str | None, now: datetime, budget: int, *, all_work: bool) -> None:
         self._all_work = all_work
         self._kinds = (TASK, LAUNCH, PROJECTION) if all_work else (TASK,)
-        self._effects = effects
+        self._effects = store.database.get_collection(EFFECTS, codec_options=TOLERANT)
+        self._matches = store.part(MongoMatches)
         self._tenant_id = tenant_id
         self._now = now
         self._budget = budget
@@ -60,7 +61,7 @@ class TaskCounter:
         The skipped names are counted again at the end, with equal shares of the budget.
         """
         claimed = read_claimed(self._effects.database, self._now)
-        subscribed = frozenset() if self._all_work else MongoMatches(self._effects.database).task_names()
+        subscribed = frozenset() if self._all_work else self._matches.task_names()
         counts = self._count_claimed(claimed, subscribed)
         complete = claimed.started is not None
         skipped: list[tuple[_Part, list[TaskCount]]] = []

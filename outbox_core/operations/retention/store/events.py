@@ -35,10 +35,7 @@ _TOMBSTONE_AGE = timedelta(days=1)
 
 
 class MongoRetention:
-    """The retention of all tenants' tasks and events. Every call can be repeated, and may raise TransientError.
-
-    A `RetentionStore` on MongoDB.
-    """
+    """The retention of all tenants' tasks and events. Every call can be repeated, and may raise TransientError."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

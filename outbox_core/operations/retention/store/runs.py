@@ -36,10 +36,7 @@ _DETAILS = ("args", "claims", "claim_id", "claimed_by", "started_at", "result_dr
 
 
 class MongoRunRecords:
-    """All tenants' run records. Every call can be repeated, and may raise TransientError.
-
-    `RunRecords` on MongoDB.
-    """
+    """All tenants' run records. Every call can be repeated, and may raise TransientError."""
 
     def __init__(self, store: Store) -> None:
         self._database = store.database.with_options(codec_options=TOLERANT)

@@ -46,7 +46,7 @@ def chords_to_review(database: Database[dict[str, Any]], now: datetime, limit: i
 
 
 class ChordBodies(NeededTasks):
-    """The method of `TaskData` for the retention of chords' bodies."""
+    """The method for the retention of chords' bodies."""
 
     def review_chords(self, chord_ids: Sequence[str], now: datetime) -> None:
         """Remove the bodies of those ended chords that have no kept task. Postpone the review of the others."""

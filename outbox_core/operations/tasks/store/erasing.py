@@ -48,7 +48,7 @@ SENDING = timedelta(minutes=5)
 
 
 class ErasingTasks(NeededTasks):
-    """The methods of `TaskData` for erasure."""
+    """The methods for erasure."""
 
     def erase(self, rows: Sequence[StoredEffect], transaction: Transaction) -> Sequence[StoredEffect]:
         """Erase those that have ended, with the copies of their data. Returns them as they were."""

@@ -16,8 +16,8 @@ from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
 from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.workflows.pages import is_page
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
-from outbox_core.engine.workflows.store.pages import is_page
 from outbox_core.engine.workflows.store.undo_data import UNDONE_RENEWAL
 from outbox_core.tasks.store.ended import DONE, ERASE, TaskCollections
 from outbox_core.tasks.store.erased_codec import DONE_BUILT_IN, ERASED_WITH_PROGRESS, WITH_MESSAGE
@@ -93,7 +93,7 @@ def _page_ids(task: StoredEffect) -> list[str]:
 
 
 class ExpiringTasks(TaskCollections):
-    """The methods of `TaskData` for retention."""
+    """The methods for retention."""
 
     def review_again(self, rows: Sequence[StoredEffect], at: datetime) -> None:
         """Postpone the check of whether the retention of these done tasks has ended."""

@@ -26,7 +26,7 @@ _RUN_FIELDS = ["bot_id", "started_at", "finished_at", "result", "error"]
 def read_recent_launches(
     database: Database[dict[str, Any]], sub_id: str, tenant_id: str | None, limit: int
 ) -> list[tuple[StoredEffect, RunRecord | None]] | None:
-    """See `Search.recent_launches`."""
+    """See `MongoSearch.recent_launches`."""
     of_tenant = {} if tenant_id is None else {"tenant_id": tenant_id}
     index = "launches" if tenant_id is None else "launches_by_tenant"
     query = {"kind": LAUNCH, "sub_id": sub_id, **of_tenant}

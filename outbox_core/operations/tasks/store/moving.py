@@ -1,4 +1,4 @@
-"""Move stored tasks, and combine the parts of `TaskData`."""
+"""Move stored tasks, and combine the parts of `MongoTenantTasks`."""
 
 from __future__ import annotations
 
@@ -25,10 +25,7 @@ if TYPE_CHECKING:
 
 
 class MongoTenantTasks(ErasingTasks, ExpiringTasks, ChordBodies):
-    """`rows` are tasks as they were read earlier. Every call can be repeated, and may raise TransientError.
-
-    One tenant's `TaskData` on MongoDB.
-    """
+    """`rows` are tasks as they were read earlier. Every call can be repeated, and may raise TransientError."""
 
     def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:
         """Move those that are neither claimed nor done, and return their number. They keep their limits."""

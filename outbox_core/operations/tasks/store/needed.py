@@ -31,7 +31,7 @@ _MAX_DEPTH = 20
 
 
 class NeededTasks(TaskCollections):
-    """The methods of `TaskData` that only read."""
+    """The methods that only read."""
 
     def needed(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
         """Return the ids of those whose canvas, caller, undo or debounced predecessor has a task in these states."""

@@ -70,23 +70,16 @@ class FirstEffect(NamedTuple):
 
 
 class MongoSearch:
-    """Every call may raise TransientError. Except for tasks, a call reads about one index key per tenant.
-
-    A `Search` on MongoDB.
-    """
+    """Every call may raise TransientError. Except for tasks, a call reads about one index key per tenant."""
 
     def __init__(self, store: Store) -> None:
         self._parameters = store.part(KnownParameters)
         self._database = store.database.with_options(codec_options=TOLERANT)
-        self._matches = MongoMatches(store.database)
+        self._matches = store.part(MongoMatches)
 
     def subscribed_tasks(self) -> frozenset[str]:
         """Return the names of the tasks that may have matches."""
         return self._matches.task_names()
-
-    def matches(self, task_ids: Sequence[str], tenant_id: str | None) -> Sequence[StoredEffect]:
-        """Return the matches whose calls have or will have these ids, in one tenant or in all."""
-        return self._matches.with_ids(task_ids, tenant_id)
 
     def count_by_subscription(
         self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
@@ -176,7 +169,7 @@ class MongoSearch:
             tasks = [self._parameters.in_effect(StoredEffect(readable(document))) for document in found]
         if tasks or MATCH not in scan.kinds:
             return tasks
-        launch_ids = {match.effect_id for match in self.matches([task_id], scan.tenant_id)}
+        launch_ids = {match.effect_id for match in self._matches.with_ids([task_id], scan.tenant_id)}
         if scan.among is not None:
             launch_ids &= set(scan.among)
         return self.tasks(replace(scan, kinds=(MATCH,), among=tuple(launch_ids)), 1) if launch_ids else []

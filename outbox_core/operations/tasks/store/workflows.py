@@ -26,10 +26,7 @@ _MAX_MERGED_KEYS = 100
 
 
 class MongoWorkflows:
-    """Reads of tasks and chords for a view of their workflow. A `tenant_id` of None stands for every tenant.
-
-    `WorkflowReads` on MongoDB.
-    """
+    """Reads of tasks and chords for a view of their workflow. A `tenant_id` of None stands for every tenant."""
 
     def __init__(self, store: Store) -> None:
         self._database = store.database.with_options(codec_options=TOLERANT)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.workers import only_default_queue
+from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.explain.reasons import Fault
 from outbox_core.operations.tasks.detail import task_detail

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_event_id, task_key
 from outbox_core.engine.model.order import EPOCH
-from outbox_core.engine.model.workers import only_default_queue
+from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.operations.dead_letters import require_limit
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.operations.tasks.progress import progress_of
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store
-    from outbox_core.feature_runtime import Runtime
     from outbox_core.operations.tasks.model import StoredTask, TaskPage
+    from outbox_core.subscriptions.runtime import Runtime
 
 OPEN_STATES = (
     TaskState.FAILED,

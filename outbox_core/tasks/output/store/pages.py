@@ -64,7 +64,7 @@ _CHORD_FIELDS = ("chord_id", "succeeded", "failed", "round", "ended_round")
 class MongoOutputReads:
     """Reads from a majority, none of which sees older data than the one before it. Each may raise TransientError.
 
-    `OutputReads` in a causally consistent session.
+    They are made in a causally consistent session.
     """
 
     def __init__(self, database: Database[dict[str, Any]], session: ClientSession) -> None:
@@ -72,7 +72,7 @@ class MongoOutputReads:
         self._session = session
         self.commands = 0
 
-    def _find(self, name: str, query: Mapping[str, Any], fields: Iterable[str] | None, **options: Any) -> Any:  # noqa: ANN401 - the driver's options and cursor
+    def _find(self, name: str, query: Mapping[str, Any], fields: Iterable[str] | None, **options: Any) -> Any:
         self.commands += 1
         return self._database[name].find(query, fields, session=self._session, batch_size=1_000_000, **options)
 
@@ -141,10 +141,7 @@ def _chord_progress(chord: Mapping[str, Any]) -> Progress:
 
 
 class MongoOutput:
-    """The output of all tenants. Every call may raise TransientError.
-
-    An `OutputStore` on MongoDB.
-    """
+    """The output of all tenants. Every call may raise TransientError."""
 
     def __init__(self, store: Store) -> None:
         self._database = store.database.with_options(codec_options=TOLERANT)

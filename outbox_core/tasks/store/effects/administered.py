@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class MongoAdministeredEffects(MongoEffectStore, Listing, Changes, Operations):
-    """An `EffectStore` with the methods for operators. Every call may raise TransientError.
+    """A `MongoEffectStore` with the methods for operators. Every call may raise TransientError.
 
     It adds the names of their parameters to the calls that it reads.
     """

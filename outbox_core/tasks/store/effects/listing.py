@@ -38,7 +38,7 @@ FINISHED_AT = {State.FAILED: "updated_at", State.DONE: "done_at"}
 
 
 class Listing(EffectCollections):
-    """The methods of `EffectStore` that list effects and run records."""
+    """The methods that list effects and run records."""
 
     def list(
         self, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
