@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,10 @@ from outbox_core.engine.store.polling import Polling
 from outbox_core.engine.store.store import Store
 from outbox_core.events.store.feed import MongoEventFeed
 from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.events.store.undrained import MongoUndrained
+from outbox_core.observers.store.maintenance import MongoLifecycleMaintenance
 from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.subscriptions.store.group import MongoGroup
 from outbox_core.tasks.store.results import MongoResults
 from outbox_core.telemetry.metrics import MetricsStore
@@ -44,7 +48,7 @@ NAMED_EDGES = {
     "outbox_core/subscriptions/launching.py",
     "outbox_core/subscriptions/matching.py",
     "outbox_core/flower/jobs.py",
-    "outbox_core/handlers.py",
+    "outbox_core/common/handlers.py",
     "outbox_core/observers/delivery.py",
     "outbox_core/observers/following.py",
     "outbox_core/observers/leases.py",
@@ -120,14 +124,14 @@ READ_THE_DRIVERS_ERRORS = {
     "engine/mongo/errors.py": "the one place that says what is transient",
     "engine/mongo/internals.py": "raises the error on which the driver drops its connections to a server",
     "engine/mongo/inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
-    "subscriptions/store/group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
+    "subscriptions/store/group.py": "a bulk error's count of moved cursors: a damaged one holds back no others",
     "engine/store/outcomes.py": "as inserts: a run record that a newer claim has written",
     "engine/store/combined.py": "a refused statement: separate commands then find out which, and why",
     "engine/store/maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
     "schema/steps.py": "a collection, or a record of a step, that another process made meanwhile",
     "engine/mongo/documents.py": "what does not decode becomes a ValueError, document by document",
-    "operations/metrics/store/metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
-    "operations/health/store/deployment.py": "a member that changes its state refuses anything; it is asked again until a deadline",
+    "telemetry/store.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
+    "operations/health/store/deployment.py": "a member that changes its state refuses anything, so it is asked again",
     "engine/mongo/sessions.py": "a refusal to show the default write concern: the transaction is set to majority",
     "engine/mongo/features.py": "a refusal of a command shows what the server lacks",
     "engine/mongo/same_cluster.py": "a refusal of the marker: a user with access to events alone can still append",
@@ -199,39 +203,51 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
     assert naming == {f"outbox_core/{name}" for name in READ_THE_DRIVERS_ERRORS} | stand_in
 
 
+def parts_of_the_whole_store() -> set[str]:
+    """Return the classes of queries that are built from the handle of all tenants."""
+    return {
+        node.name
+        for name, tree in modules("outbox_core", containing=("store: Store",))
+        if re.search(r"/(store|schema)[/.]", name)
+        for node in tree.body
+        if isinstance(node, ast.ClassDef) and re.search(r"def __init__\(self, store: Store\b", ast.unparse(node))
+    }
+
+
 @pytest.mark.promise("L21")
-def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
-    assert {name for name in (*vars(Store), *vars(Store)) if not name.startswith("_")} == {
+def test_the_calls_that_span_tenants_are_a_short_closed_list(memory_harness) -> None:
+    assert {name for name in (*vars(Store), *vars(memory_harness.store)) if not name.startswith("_")} == {
+        *("database", "storage", "limits", "clock", "entropy"),  # The parts are built from these.
         "maintenance",
-        "metrics",
         "pauses",
-        "search",
-        "events",
-        "event_feed",
-        "workflows",
-        "results",
-        *("output", "output_flusher", "output_poller"),  # As with a result, an id is enough. Tenants share commands.
-        "unreached",  # A revocation can be for all tenants.
         "limiters",
         "surveys",  # A limit can be shared by all tenants.
         "lines",  # As above.
-        "limited_calls",  # The places and charges of waiting calls, without their arguments.
-        "limit_admin",  # As above, and the overrides and debts of limits.
-        "schedules",
-        "task_schedules",
-        "declarations",
-        "all_tenants",
         "workers",
-        "future_times",  # Times alone, and the schedules that `task_schedules` also reads.
-        "write_probe",  # It reads and changes no data.
-        "parameters",
         "transactions",  # Every tenant's handle has the same object.
         "writer",  # Only the tenants that are named.
         "tenant",
         "group",
     }
+    assert parts_of_the_whole_store() == {
+        *("MongoMeters", "MongoMetricsStore", "TaskCounter"),
+        *("MongoSchema", "MongoLifecycleMaintenance", "MongoUndrained"),
+        *("MongoRetention", "EventRetention", "MongoRunRecords"),
+        *("MongoSearch", "MongoMatches", "MongoEventSearch", "MongoEventFeed", "MongoWorkflows"),
+        "MongoPauses",
+        "MongoResults",
+        "MongoOutput",  # As with a result, an id is enough. Tenants share commands.
+        "MongoUnreached",  # A revocation can be for all tenants.
+        "MongoLimitedCalls",  # The places and charges of waiting calls, without their arguments.
+        "MongoLimitAdmin",  # As above, and the overrides and debts of limits.
+        *("MongoSchedules", "MongoTaskSchedules"),
+        *("MongoDeclarations", "SharedSubscriptions", "SubscriptionHistory"),
+        "MongoFutureTimes",  # Times alone, and the schedules that `MongoTaskSchedules` also reads.
+        "MongoWriteProbe",  # It reads and changes no data.
+        *("ObservedCards", "Tenant", "Group"),  # Only the tenants that are named.
+    }
     # Only the tenants that are named.
-    assert port_methods(MongoGroup) == ("read", "commit", "add_cursors", "clear_undrained", "launches", "pauses")
+    assert set(port_methods(MongoGroup)) == {"read", "commit", "add_cursors", "clear_undrained", "launches"}
     assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
         "add_activity",  # As above.
@@ -244,25 +260,28 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "alarm_subjects",  # As above.
         "read",  # Numbers alone.
     }
-    assert port_methods(MongoSearch) == (  # Reads only.
-        *("subscribed_tasks", "matches", "count_by_subscription", "recent_launches"),
+    assert set(port_methods(MongoSearch)) == {  # Reads only.
+        *("subscribed_tasks", "count_by_subscription", "recent_launches"),
         *("extent", "candidates", "tasks", "count_tasks", "tasks_with_id", "started"),
         *("count_errors", "count_paths", "last_errors", "error_classes", "heads", "locate", "owners"),
-    )
-    assert port_methods(MongoEventFeed) == ("counters", "horizons", "entries", "staged")  # Reads only.
+    }
+    assert set(port_methods(MongoEventFeed)) == {"counters", "horizons", "entries", "staged"}  # Reads only.
     # Celery finds a result by its task's id alone.
-    assert port_methods(MongoResults) == ("tasks", "forget", "values", "answers", "put", "swap", "delete")
+    assert set(port_methods(MongoResults)) == {"tasks", "forget", "values", "answers", "put", "swap", "delete"}
     assert set(port_methods(MongoPauses)) == {
         "pause",  # What its scope names: of all tenants, a bot alone.
         "resume",  # As above.
         "all",  # What operators named, who and why.
+        "of_tenant",  # Only the tenants that are named.
+        "by_tenant",  # As above.
         "complete",  # Marks on rules alone.
         "lifted",  # As `all`.
         "forget",  # One such name.
         "holding",  # Tenants' names alone.
         "free",  # Rules' names alone.
     }
-    assert set(port_methods(MongoMaintenance)) == {
+    of_maintenance = (MongoMaintenance, MongoLifecycleMaintenance, MongoSchema, MongoUndrained)
+    assert {name for port in of_maintenance for name in port_methods(port)} == {
         "now",  # The server's clock belongs to no tenant.
         "estimated_now",  # As above.
         "cache_bytes",  # A setting of the server.

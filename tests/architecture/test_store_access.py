@@ -1,11 +1,10 @@
-"""Code reaches stored data through the store's protocols, whose calls across tenants are listed."""
+"""Code reaches stored data through stores, whose calls across tenants are listed."""
 
+import re
 from pathlib import Path
 
 import pytest
-from outbox_core.engine.store.handles import EngineMaintenance
 
-from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.retention.store.events import MongoRetention
 from outbox_core.telemetry.metrics import MetricsStore
@@ -16,15 +15,7 @@ pytestmark = pytest.mark.promise("L21")
 PACKAGE = Path(__file__).parents[2] / "outbox_core"
 
 
-def modules_naming(name):
-    """Return the modules outside `stores/` that contain a name."""
-    found = {path.relative_to(PACKAGE) for path in PACKAGE.rglob("*.py") if name in path.read_text("utf-8")}
-    return {path.as_posix() for path in found if path.parts[0] != "stores"}
-
-
 def test_the_calls_of_retention_and_demand_that_span_tenants_are_listed():
-    members = {**vars(EngineMaintenance), **vars(MongoMaintenance)}
-    assert {name for name, member in members.items() if isinstance(member, property)} == {"leases", "retention"}
     assert set(port_methods(MongoRetention)) == {
         "to_review",  # Ids, names and times. Each task is then changed through its tenant's handle.
         "chords_to_review",  # Ids alone, and likewise.
@@ -38,9 +29,9 @@ def test_the_calls_of_retention_and_demand_that_span_tenants_are_listed():
     }
 
 
-def test_only_the_wiring_names_the_mongodb_store():
-    assert modules_naming("Store") == {"wiring.py"}
-
-
-def test_only_administrative_commands_use_the_drivers_database():
-    assert modules_naming("driver_database") == {"cli/opening.py", "operations/health/doctor.py"}
+def test_only_stores_name_collections():
+    sources = {path.relative_to(PACKAGE).as_posix(): path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}
+    naming = {name for name, text in sources.items() if re.search(r"database(\[|\.get_collection\()", text)}
+    stores = {name for name in naming if re.search(r"(^|/)(store|schema|mongo|memory)[/.]", name)}
+    assert stores
+    assert naming - stores == {"worker/celery/install.py"}  # It hands a collection to the writer of steps.

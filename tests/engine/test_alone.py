@@ -23,11 +23,10 @@ from outbox_core.engine.model.hints import Hints
 from outbox_core.engine.model.job import Job
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.model.states import State
-from outbox_core.engine.pauses.store.pauses_mongo import MongoPauseReads
 from outbox_core.engine.run.jobs import accept_claim, run_effect
 from outbox_core.engine.runtime import EngineRuntime
 from outbox_core.engine.settle.held import HeldJobs
-from outbox_core.engine.store.effects import MongoEffectStore
+from outbox_core.engine.store.store import Store
 from outbox_core.local.memory.clock import MemoryClock
 from outbox_core.local.memory.database import MemoryDatabase
 from outbox_core.local.memory.driver import Client, Database
@@ -36,25 +35,25 @@ LIMITS = Limits()
 
 
 def take_over_a_call(database, clock):
-    acme = Tenant(database, "acme", clock)
+    acme = Store(database, LIMITS, clock, SystemEntropy()).tenant("acme")
     first = Worker("first", acme, clock)
     second = Worker("second", acme, clock)
 
     # A sender stores the call. From now on it cannot be lost.
     acme.effects.enqueue([NewTask(tenant_id="acme", task_id="call-1", bot_id="greet", message="{}")])
-    assert acme.stored("call-1").state == State.PENDING
+    assert stored(acme, "call-1").state == State.PENDING
 
     # The first worker claims it and starts it. While its lease lasts, no other worker can have it.
     (slow_job,) = first.claim()
     assert first.held.start(slow_job)
-    assert acme.stored("call-1").state == State.CLAIMED
+    assert stored(acme, "call-1").state == State.CLAIMED
     assert acme.effects.reclaim() == 0
     assert second.claim() == []
 
     # The first worker stops renewing the lease, because it is frozen or dead. Any worker then reclaims the call.
     clock.advance(LIMITS.effect_lease + timedelta(seconds=1))
     assert acme.effects.reclaim() == 1
-    assert acme.stored("call-1").state == State.PENDING
+    assert stored(acme, "call-1").state == State.PENDING
 
     # The second worker claims it, under a new claim id.
     (job,) = second.claim()
@@ -64,17 +63,17 @@ def take_over_a_call(database, clock):
     # The first worker was only frozen, and finishes its run. The fence refuses its outcome.
     first.run_and_settle(slow_job)
     assert (first.held.writer.settled, first.held.writer.fenced_out) == (0, 1)
-    assert acme.stored("call-1").state == State.CLAIMED
+    assert stored(acme, "call-1").state == State.CLAIMED
 
     # The second worker's outcome is stored. So the call has run twice, and has one outcome.
     second.run_and_settle(job)
     assert (second.held.writer.settled, second.held.writer.fenced_out) == (1, 0)
-    assert acme.stored("call-1").state == State.DONE
-    assert acme.stored("call-1").result == "hello from second"
+    assert stored(acme, "call-1").state == State.DONE
+    assert stored(acme, "call-1").result == "hello from second"
 
 
 class Greetings(Kind):
-    """A kind of work tells the engine how to run an effect. The kind for Celery's tasks is in `tasks/running/`."""
+    """A kind of work tells the engine how to run an effect. The kind for Celery's tasks is in `running/`."""
 
     job_class = Job
 
@@ -104,41 +103,32 @@ class Worker:
         self.held.write_outcomes()
 
 
-class Tenant:
-    """The part of an `Tenant` that a plain call needs."""
-
-    def __init__(self, database, tenant_id, clock):
-        self.tenant_id = tenant_id
-        self.effects = MongoEffectStore(database, tenant_id, LIMITS, clock, SystemEntropy())
-        self._pauses = MongoPauseReads(database)
-
-    def pauses(self):
-        return self._pauses.of_tenant(self.tenant_id)
-
-    def stored(self, task_id):
-        effect_id = task_key(self.tenant_id, task_id)
-        return self.effects.stored([effect_id])[effect_id]
+def stored(tenant, task_id):
+    effect_id = task_key(tenant.tenant_id, task_id)
+    return tenant.effects.stored([effect_id])[effect_id]
 
 
 # The rest starts that interpreter. It imports every file of the engine, and then runs this one.
 
 WITHOUT_FEATURES = """
-import importlib, pkgutil, runpy, sys
+import importlib, pkgutil, runpy, sys, types
 
 FOREIGN = {"celery", "kombu", "billiard"}
-GROUND = {"engine", "errors", "common", "telemetry", "stores"}
+GROUND = {"engine", "errors", "common"}
 
 
 class Refuser:
     def find_spec(self, name, path=None, target=None):
         top, *inner = name.split(".")
-        is_feature = top == "outbox_core" and inner and inner[0] not in GROUND
+        is_feature = top == "outbox_core" and inner and inner[0] not in GROUND and inner[:2] != ["local", "memory"]
         if top in FOREIGN or is_feature:
             raise ImportError(f"{name} is outside the engine")
 
 
 sys.meta_path.insert(0, Refuser())
 engine = importlib.import_module("outbox_core.engine")
+local = sys.modules["outbox_core.local"] = types.ModuleType("local")  # Only its stand-in for MongoDB is needed.
+local.__path__ = [f"{engine.__path__[0]}/../local"]
 for module in pkgutil.walk_packages(engine.__path__, "outbox_core.engine."):
     importlib.import_module(module.name)
 """

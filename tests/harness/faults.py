@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.boards.store.observed import ObservedCards
 from outbox_core.common.transactions import Transactions
+from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.store.store import Store, Tenant
 from outbox_core.errors import TransientError
@@ -78,10 +79,19 @@ _STRUCK = {kind: name for name, kind in PORTS.items()} | {
 """The other parts only read, or have tests that inject their own faults."""
 
 
-def port_methods(protocol: type) -> tuple[str, ...]:
+_FOR_OTHER_STORES = {
+    MongoDrainProgress: {"decode", "prepare_commit"},
+    MongoLimiters: {"hold", "remaining_hold", "wake"},
+    MongoPauses: {"insert", "mark", "rewrite"},
+}
+"""Only other stores call these methods, within calls of their own."""
+
+
+def port_methods(port: type) -> tuple[str, ...]:
     """Return the names of a port's calls."""
-    members = {name: value for base in protocol.__mro__ for name, value in vars(base).items()}
-    return tuple(name for name, value in members.items() if callable(value) and not name.startswith("_"))
+    members = {name: value for base in port.__mro__ for name, value in vars(base).items()}
+    public = (name for name, value in members.items() if callable(value) and not name.startswith("_"))
+    return tuple(name for name in public if name not in _FOR_OTHER_STORES.get(port, ()))
 
 
 # A background shell job ignores Ctrl-C. Tests need it, both for `Death` and to interrupt the programs they start.

@@ -18,8 +18,11 @@ from outbox_core.engine.limits.store.survey_mongo import MongoSurveys
 from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.events.store.schedules import MongoSchedules
+from outbox_core.events.store.undrained import MongoUndrained
+from outbox_core.observers.store.maintenance import MongoLifecycleMaintenance
 from outbox_core.operations.limits.store.changes import MongoLimitAdmin
 from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.schema.steps import MongoSchema
 from outbox_core.subscriptions.store.group import MongoGroup
 from tests.harness.faults import PORTS, When, port_methods
 from tests.simulation.crash.every_play import PLAYS
@@ -172,7 +175,7 @@ def test_a_crash_or_stall_at_a_call_keeps_every_guarantee_on_mongodb(
 def test_every_store_method_gets_a_fault_or_has_a_reason_for_its_exemption(
     request: pytest.FixtureRequest, store: str, twin_stage: TwinStage
 ) -> None:
-    """The calls come from the Protocols: a new one that no play makes fails here, and counts as one that writes."""
+    """The calls come from the stores' classes: a new one that no play makes fails here, and counts as one that writes."""
     struck = set()
     for play in PLAYS:
         if store in play.stores:
@@ -181,7 +184,8 @@ def test_every_store_method_gets_a_fault_or_has_a_reason_for_its_exemption(
             points = points_of(stage, play)
             struck |= {point.call for point in (points if store == MEMORY else chosen(play, points))}
     calls = {f"{port}.{name}" for port, protocol in PORTS.items() for name in port_methods(protocol)}
-    calls |= {f"maintenance.{name}" for name in port_methods(MongoMaintenance)} | {"transaction.commit"}
+    of_maintenance = (MongoMaintenance, MongoLifecycleMaintenance, MongoSchema, MongoUndrained)
+    calls |= {f"maintenance.{name}" for port in of_maintenance for name in port_methods(port)} | {"transaction.commit"}
     calls |= {f"group.{name}" for name in port_methods(MongoGroup)}
     calls |= {f"retention.{name}" for name in port_methods(MongoRetention)}
     of_limits = {

@@ -70,7 +70,7 @@ def test_a_fault_at_any_step_of_an_ingested_deletion_leaves_nothing_and_its_numb
 ) -> None:
     opened(harness)
     calls = calls_of_one(harness)
-    assert {"cards.put", "stream.append", "audit.record", "transaction.commit"} <= set(calls)
+    assert {"cards.put", "stream.append", "stream.audit", "transaction.commit"} <= set(calls)
     runtime = harness.runtime()
     for number in range(1, calls.index("transaction.commit") + 2):
         faulty = FaultyStore(harness.store, Fault(number, When.BEFORE, error))

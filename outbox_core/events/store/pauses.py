@@ -106,8 +106,8 @@ class MongoPauses(MongoPauseReads):
 
         With `if_over`, only a pause whose duration has passed is lifted.
 
-        `MongoEffectStore.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
-        effects that were paused late.
+        `MongoEffectStore.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can
+        find effects that were paused late.
         """
 
         def write(transaction: Transaction) -> None:

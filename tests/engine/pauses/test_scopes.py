@@ -79,7 +79,7 @@ def test_a_paused_tenant_is_neither_drained_nor_claimed_from(harness: Harness, r
     watched = FaultyStore(harness.store)
     assert run_turn(watched.tenant(ACME), runs.runtime) is None
     assert run_slice(watched.tenant(ACME), runs.runtime) is None
-    assert watched.calls == ["progress.load", "subscriptions.pauses"]
+    assert watched.calls == ["progress.load", "pauses.of_tenant"]
     harness.hints.sent.clear()
     assert (cursor_of(harness, ACME), runs.effects) == (2, [])
     assert resume_work(harness.store, runs.runtime, TENANT, said()).changed is True

@@ -29,7 +29,7 @@ READS = frozenset(
         "log.head",
         "log.horizon",
         "effects.finished_runs",
-        "subscriptions.pauses",
+        "pauses.of_tenant",
         "subscriptions.enabled",
         "subscriptions.get",
         "boards.bindings",

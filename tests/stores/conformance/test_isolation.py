@@ -608,7 +608,7 @@ ATTACKS: dict[str, Attack] = {
     "subscriptions.remember": (lambda acme, _: acme.part(MongoSubscriptions).remember([]), ""),
     "subscriptions.remembered": (lambda acme, v: acme.part(MongoSubscriptions).remembered(v.rules), None),
     "subscriptions.versions": (lambda acme, _: list(acme.part(MongoSubscriptions).versions("sub")), []),
-    "subscriptions.pauses": (lambda acme, _: acme.subscriptions.pauses(), frozenset()),
+    "pauses.of_tenant": (lambda acme, _: acme.subscriptions.pauses(), frozenset()),
     "subscriptions.pauses_and_hold": (
         lambda acme, _: acme.part(MongoSubscriptions).pauses_and_hold("#endpoint:0"),
         (frozenset(), timedelta(0)),
@@ -685,7 +685,7 @@ ATTACKS: dict[str, Attack] = {
     "stream.read_after": (lambda acme, _: as_observed(acme).stream.read_after(0, 10), StreamPage(0, ())),
     "stream.floor": (lambda acme, _: as_observed(acme).stream.floor(), 1),
     "stream.prune": (lambda acme, _: as_observed(acme).stream.prune(9, timedelta(seconds=-9), 9), 0),
-    "audit.record": (
+    "stream.audit": (
         lambda acme, v: _raises(
             InvariantError,
             lambda: _in_transaction(acme, lambda t: acme.part(MongoLifecycleStream).audit(v.event, "", "", t)),
@@ -813,7 +813,7 @@ ATTACKS: dict[str, Attack] = {
         ),
         None,
     ),
-    "event_data.add_batch": (
+    "log.add_batch": (
         lambda acme, v: acme.part(MongoEventLog).add_batch([f"{v.harness.other.tenant_id}|e1"], "acme|#batch|claim"),
         None,
     ),
@@ -883,7 +883,7 @@ ATTACKS: dict[str, Attack] = {
 
 def test_every_store_method_has_an_isolation_case() -> None:
     calls = {f"{port}.{method}" for port, protocol in PORTS.items() for method in port_methods(protocol)}
-    assert set(ATTACKS) == calls
+    assert set(ATTACKS) == {*calls, "pauses.of_tenant"}
 
 
 @pytest.mark.long

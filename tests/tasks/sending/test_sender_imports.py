@@ -26,11 +26,12 @@ with pymongo.MongoClient(os.environ["OUTBOX_MONGO_URL"]) as client, client.start
 FROM_THREADS = """
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 calls = [
     nothing.delay,
     lambda: nothing.apply_async(unique_key=threading.current_thread().name),
     lambda: app.outbox.publish("placed", {}),
-    lambda: app.outbox.store.results.tasks(["unknown"]),
+    lambda: app.outbox.store.part(import_module("outbox_core.tasks.store.results").MongoResults).tasks(["unknown"]),
     lambda: app.outbox.store.group(["acme", "globex"]).pauses(),
     app.outbox.activity,
 ] * 3
@@ -46,15 +47,15 @@ import os, signal, threading, time
 nothing.delay()
 is_importing = threading.Event()
 def delay_import(event, args):
-    if event == "exec" and args[0].co_filename.endswith("pause_changes.py"):
+    if event == "exec" and args[0].co_filename.endswith("metrics/store/metrics.py"):
         is_importing.set()
         time.sleep(0.5)
 sys.addaudithook(delay_import)
-threading.Thread(target=lambda: app.outbox.store.pauses).start()
+threading.Thread(target=app.outbox.activity).start()
 assert is_importing.wait(60)
 if (pid := os.fork()) == 0:
     signal.alarm(30)
-    app.outbox.store.pauses.all()
+    app.outbox.activity()
     os._exit(0)
 assert os.waitpid(pid, 0)[1] == 0
 """
@@ -108,7 +109,7 @@ UNUSED_UNTIL_A_CALL = (
     "pymongo",
     "bson",
     "outbox_core.engine.model.workers",
-    "outbox_core.stores",
+    "outbox_core.engine.store.store",
     "outbox_core.engine.telemetry.task_runs",
 )
 
@@ -145,7 +146,7 @@ def test_many_threads_can_be_the_first_to_use_the_stores(variables, mongo_harnes
 
 
 def test_a_process_can_fork_while_another_thread_is_the_first_to_use_a_store(variables):
-    assert "outbox_core.events.store.pauses" in modules_after(FORK_DURING_FIRST_USE, **variables)
+    assert "outbox_core.operations.metrics.store.metrics" in modules_after(FORK_DURING_FIRST_USE, **variables)
 
 
 def test_the_stores_can_be_loaded_while_a_test_has_frozen_the_time():
@@ -162,7 +163,7 @@ def test_a_pool_process_has_loaded_the_whole_store_and_the_code_that_runs_work(d
         shop.spawn_pool_processes()
     shop.worker()
     loaded = shop.app.send_task("modules").get(60)
-    files = (path.relative_to(ROOT) for path in (ROOT / "outbox_core/stores/mongo").rglob("[a-z]*.py"))
-    expected = {".".join(path.with_suffix("").parts) for path in files}
+    files = (path.relative_to(ROOT) for path in (ROOT / "outbox_core").glob("**/store/[a-z]*.py"))
+    expected = {".".join(path.with_suffix("").parts) for path in files if not {"sql", "postgres.py"} & {*path.parts}}
     expected |= {"outbox_core.running.handler", "outbox_core.running.kind", "outbox_core.subscriptions.kind"}
     assert expected - set(loaded) == set()
