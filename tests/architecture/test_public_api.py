@@ -17,11 +17,14 @@ PUBLIC = {
     "pytest_plugin": None,
     "settings": ["Settings"],
     "tasks.protocols": ["TaskSteps", "AsyncTaskSteps"],
-    "workflows.api": ["Steps", "AsyncSteps"],
+    "tasks.steps.api": ["Steps", "AsyncSteps"],
     "testing": None,
     "webhook": None,
 }
 """What users import from other modules than the package, or get from a call. None is all that a module exports."""
+
+MOVED = {"tasks.steps.api": "workflows.api"}
+"""The modules of the last release whose classes users only get from a call, and their present names."""
 
 ANNOUNCED = [
     "api.TurnReport: Public object was removed",
@@ -60,8 +63,10 @@ def api(package, paths):
     """Return a module with only these objects, wherever they are defined."""
     module = griffe.Module("api")
     for path in paths:
+        former, _, name = path.rpartition(".")
+        has_moved = former in MOVED and MOVED[former].partition(".")[0] in package.members
         try:
-            member = package[path]
+            member = package[f"{MOVED[former]}.{name}" if has_moved else path]
             target = member.final_target if member.is_alias else member
         except (KeyError, griffe.AliasResolutionError):
             continue

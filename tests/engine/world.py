@@ -14,6 +14,7 @@ from outbox_core.operations.explain import explain
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 LIMITED = "#limit:work"
 
@@ -63,7 +64,7 @@ class World:
     def operate(self, action, event_id):
         store, request = self.harness.acme, operator_request("me", "test", self.harness.entropy.token())
         effect_ids = [f"acme|{event_id}|s"]
-        change = getattr(store.effects, action)
+        change = getattr(store.part(MongoAdministeredEffects), action)
         assert retry_transaction(store, self.runtime, lambda opened: change(opened.transaction, effect_ids, request))
 
     def row(self, event_id):

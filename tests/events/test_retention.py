@@ -32,7 +32,7 @@ def world(mongo_harness, monkeypatch):
 
 
 def prune(world, keep=DAY):
-    retention = EventRetention(world.harness.database, keep, batch=2)
+    retention = EventRetention(world.harness.store, keep, batch=2)
     prune_tenants(world.runtime, Pass("events"), retention.tenants, retention.prune)
     assert audit_tenant(world.harness.acme, world.runtime).proven
     return [event["event_id"] for event in world.harness.raw("board_events")]

@@ -169,7 +169,7 @@ class FaultyStore(Store):
 
     def _handle(self, handle, **others):
         effects = self._proxy("effects", handle.effects)
-        return _copy_with(handle, store=self, effects=effects, part=partial(self._part, handle), **others)
+        return copy_with(handle, store=self, effects=effects, part=partial(self._part, handle), **others)
 
     def _part(self, handle, kind):
         return self._proxy(_STRUCK[kind], handle.part(kind)) if kind in _STRUCK else handle.part(kind)
@@ -285,10 +285,11 @@ def with_calls(store: Tenant, port: str, **calls: Callable[..., object]) -> Tena
     def part(kind):
         return _Replaced(store.part(kind), calls) if kind is PORTS[port] else store.part(kind)
 
-    return _copy_with(store, part=part, **attributes)
+    return copy_with(store, part=part, **attributes)
 
 
-def _copy_with(handle, **attributes):
+def copy_with(handle, **attributes):
+    """Return a handle with other attributes or methods, such as `part`."""
     changed = copy(handle)
     vars(changed).update(attributes)
     return changed

@@ -37,7 +37,7 @@ def test_only_old_records_are_pruned_in_batches(harness):
     harness.advance(2 * DAY)
     register(harness, "acme", "new")
     harness.advance(6 * DAY)
-    maintenance = harness.store.maintenance
+    maintenance = as_observed(harness.store).maintenance
     assert [maintenance.audit_tenants(after, 1) for after in ("", "acme", "other")] == [["acme"], ["other"], []]
     assert maintenance.prune_audit("acme", DONE_TTL, 2) == 2
     assert len(harness.raw("run_audit")) == 5

@@ -1,6 +1,7 @@
 """The doctor's projection of storage, and the cost of reviewing run records."""
 
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import bson
 import pytest
@@ -73,7 +74,9 @@ def test_a_review_reads_only_the_records_that_are_due(database):
     database.runs.insert_many({"_id": f"acme|{number}|a", **common, **own} for number, own in enumerate(every))
     database.command("profile", 2)
     try:
-        due = MongoRunRecords(database).to_review({"brief": HOUR, "weekly": 168 * HOUR}, now, 10)
+        due = MongoRunRecords(SimpleNamespace(database=database)).to_review(
+            {"brief": HOUR, "weekly": 168 * HOUR}, now, 10
+        )
     finally:
         database.command("profile", 0)
     profiled = database.system.profile.find_one({"command.find": "runs"})

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -33,7 +33,7 @@ from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.deliveries import EXAMPLES, delivery_files, issue_payload, pull_payload
-from tests.harness.faults import FaultyStore, transient_at, with_calls
+from tests.harness.faults import FaultyStore, copy_with, transient_at, with_calls
 from tests.harness.surroundings import new_runtime
 
 if TYPE_CHECKING:
@@ -372,12 +372,12 @@ class DoomedTransactions:
 
 
 def doomed(tenant: Tenant, life: Life) -> Tenant:
-    ports = {
-        port.name: Doomed(getattr(tenant, port.name), life)
-        for port in fields(tenant)
-        if port.name not in {"tenant_id", "transactions"}
-    }
-    return Tenant(tenant_id=tenant.tenant_id, transactions=DoomedTransactions(tenant, life), **ports)
+    return copy_with(
+        tenant,
+        effects=Doomed(tenant.effects, life),
+        transactions=DoomedTransactions(tenant, life),
+        part=lambda kind: Doomed(tenant.part(kind), life),
+    )
 
 
 @pytest.mark.promise("E14")

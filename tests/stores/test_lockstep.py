@@ -283,7 +283,7 @@ class Lockstep(TwoStores):
                 if what == "rematched":
                     settled: object = store.part(MongoAdministeredEffects).rematched(transaction, ids[0], said, 2)
                 else:
-                    settled = sorted(getattr(store.effects, what)(transaction, ids, said))
+                    settled = sorted(getattr(store.part(MongoAdministeredEffects), what)(transaction, ids, said))
                 if commits:
                     transaction.commit()
             return settled

@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 from outbox_core.events.transaction import open_transaction
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 LEASE = timedelta(seconds=30)
 
@@ -26,7 +27,7 @@ class Site:
 
     @property
     def effects(self):
-        return self.outbox.tenant("default").effects
+        return self.outbox.tenant("default").part(MongoAdministeredEffects)
 
     def work(self, tenant="default", queue=""):
         while self.outbox.run_slice(tenant, queue=queue).claimed:

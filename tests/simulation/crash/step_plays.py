@@ -375,10 +375,8 @@ def _revoke_head(scene, actor):
 
 def _cancel(scene, actor):
     request = OperatorRequest(by="operator", why="a test", operation="cancel")
-    store = SimpleNamespace(
-        **{name: getattr(actor.faulty, name) for name in ("tenant", "group", "maintenance", "results", "unreached")}
-    )
-    store.workers = SimpleNamespace(all=list)
+    store = actor.faulty
+    store.workers = SimpleNamespace(all=list)  # Otherwise the command would wait for them.
     TaskChanger(store, actor.runtime, TaskAction.CANCEL, request).change_unfinished(
         actor.store, [StoredEffect(_row(scene))]
     )

@@ -24,6 +24,7 @@ from outbox_core.running.builtins import extend_app
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Handlers, Play, shared_claims
 
@@ -212,7 +213,7 @@ def _revoke(scene, actor):
 
 def _by_operator(change):
     def act(scene, actor):
-        request, write = said(operation="same"), getattr(actor.store.effects, change)
+        request, write = said(operation="same"), getattr(actor.store.part(MongoAdministeredEffects), change)
         retry_transaction(
             actor.store, actor.runtime, lambda t: write(t.transaction, f"{scene.tenant}|#task|first", request)
         )
@@ -223,7 +224,7 @@ def _by_operator(change):
 
 def _in_bulk(change):
     def act(scene, actor):
-        write = getattr(actor.store.effects, change)
+        write = getattr(actor.store.part(MongoAdministeredEffects), change)
         ids = [f"{scene.tenant}|#task|first"]
         retry_transaction(actor.store, actor.runtime, lambda t: write(t.transaction, ids, said(operation="same")))
         _run(scene, actor)

@@ -127,8 +127,8 @@ def _relay_with_an_undo(scene, actor):
 def _cancel(scene, actor):
     """Like the command, select the task until it is done. A failed one is discarded."""
     request = OperatorRequest(by="operator", why="a test", operation="cancel")
-    ports = {name: getattr(actor.faulty, name) for name in ("tenant", "group", "maintenance", "results", "unreached")}
-    store = SimpleNamespace(**ports, workers=SimpleNamespace(all=list))
+    store = actor.faulty
+    store.workers = SimpleNamespace(all=list)  # Otherwise the command would wait for them.
     rows = [StoredEffect(row) for row in [_row(scene)] if row["state"] != "done"]
     TaskChanger(store, actor.runtime, TaskAction.CANCEL, request).change(rows)
 

@@ -163,7 +163,7 @@ def test_no_more_are_offered_than_asked_for_and_the_rest_stays_due(harness: Harn
 def test_tenants_with_a_stream_are_reported_in_pages(harness: Harness) -> None:
     for number in (3, 1, 2):
         tell_many(harness.store.tenant(f"t{number}"), 1)
-    maintenance = harness.store.maintenance
+    maintenance = as_observed(harness.store).maintenance
     assert list(maintenance.lifecycle_tenants("", 2)) == ["t1", "t2"]
     assert list(maintenance.lifecycle_tenants("t2", 2)) == ["t3"]
     assert list(maintenance.lifecycle_tenants("t3", 2)) == []

@@ -349,7 +349,7 @@ def test_an_operation_asks_for_a_delivery_once_and_a_repeat_finds_its_own_work(h
 
 @pytest.mark.promise("O01")
 def test_tenants_with_dead_letters_are_found_by_name(harness: Harness) -> None:
-    maintenance = harness.store.maintenance
+    maintenance = as_observed(harness.store).maintenance
     assert list(maintenance.dead_tenants("", 10)) == []
     failed(harness, 2)
     parked(harness.other, 2)

@@ -63,7 +63,7 @@ def test_undrained_tenants_are_reported_in_pages_of_ascending_ids(harness: Harne
     for tenant_id in reversed(tenants):
         append(harness.store.tenant(tenant_id), "e1")
     assert harness.store.tenant("t2").part(MongoEventLog).clear_undrained(1)
-    maintenance = harness.store.maintenance
+    maintenance = harness.store.part(MongoUndrained)
     assert maintenance.undrained_tenants("", 2) == ["t0", "t1"]
     assert maintenance.undrained_tenants("t1", 2) == ["t3", "t4"]
     assert maintenance.undrained_tenants("t4", 2) == []

@@ -17,6 +17,7 @@ from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.errors import InvariantError, TransientError
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
+from outbox_core.events.store.undrained import MongoUndrained
 from outbox_core.operations.dead_letters import whole_letter
 from outbox_core.operations.upkeep.ticks import repair_undrained
 from outbox_core.subscriptions.drain import drain_tenant
@@ -204,10 +205,10 @@ def test_documents_of_no_tenant_end_no_tick_of_the_others(mongo_harness: MongoHa
     )
     row = {"_id": "forged", "tenant_id": tenant, "state": "pending", "not_before": LONG_AGO}
     put_no_text(mongo_harness, "trigger_effects", row)
-    maintenance = mongo_harness.store.maintenance
-    assert maintenance.undrained_tenants("", 10) == [OTHER]
-    assert maintenance.due_tenants() == [OTHER]
-    assert maintenance.lagging_tenants("", 10) == ([], "")
+    undrained = mongo_harness.store.part(MongoUndrained)
+    assert undrained.undrained_tenants("", 10) == [OTHER]
+    assert mongo_harness.store.maintenance.due_tenants() == [OTHER]
+    assert undrained.lagging_tenants("", 10) == ([], "")
 
 
 @pytest.mark.promise("O01")

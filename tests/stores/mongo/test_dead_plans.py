@@ -13,6 +13,7 @@ from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.store import dead_pages
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
+from tests.harness.faults import PORTS
 from tests.harness.surroundings import as_observed
 from tests.stores.mongo.profiling import examined, profiled
 
@@ -90,7 +91,7 @@ def both_ways(asked: DeadFilter, since: datetime) -> tuple[DeadFilter, DeadFilte
 @pytest.mark.promise("O01")
 @pytest.mark.parametrize("port", ["effects", "consumers"])
 def test_a_page_reads_the_dead_letters_that_it_returns_and_no_other(many: MongoHarness, port: str) -> None:
-    dead = getattr(many.acme, port).dead
+    dead = many.acme.part(PORTS[port]).dead
     time = "updated_at" if port == "effects" else "parked_at"
     middle = many.now() - timedelta(hours=1) + timedelta(seconds=15)
     pages = 0
@@ -136,7 +137,7 @@ def test_no_command_looks_through_all_dead_letters_for_few(many: MongoHarness, m
 
 @pytest.mark.promise("O01")
 def test_the_tenants_with_dead_letters_cost_a_key_each(many: MongoHarness) -> None:
-    maintenance = many.store.maintenance
+    maintenance = as_observed(many.store).maintenance
     assert len(maintenance.dead_tenants("", 100)) == TENANTS + 1
     found: list[dict[str, Any]] = []
     with profiled(many.database, found):
@@ -156,7 +157,7 @@ def test_settling_reads_the_effects_that_it_settles(many: MongoHarness, call: st
     ]
     found: list[dict[str, Any]] = []
     with profiled(many.database, found), many.acme.transactions.begin() as transaction:
-        assert len(getattr(many.acme.effects, call)(transaction, keys, SAID)) == 100
+        assert len(getattr(many.acme.part(MongoAdministeredEffects), call)(transaction, keys, SAID)) == 100
         transaction.commit()
     read = [one for one in found if one.get("planSummary")]
     assert {one["planSummary"] for one in read} <= {"IXSCAN { _id: 1 }", "IDHACK"}

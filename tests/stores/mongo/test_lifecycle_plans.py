@@ -124,7 +124,7 @@ def test_each_call_examines_only_the_documents_that_it_needs(mongo_harness: Mong
 def test_idle_consumers_cost_the_tick_two_reads_and_a_write_however_many_there_are(
     counting_harness: MongoHarness,
 ) -> None:
-    store, maintenance = counting_harness.acme, counting_harness.store.maintenance
+    store, maintenance = counting_harness.acme, as_observed(counting_harness.store).maintenance
     tell_many(store, 1)
     taken = begun(store)
     assert as_observed(store).consumers.acknowledge(taken, read=0, sequence=1)

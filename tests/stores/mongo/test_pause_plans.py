@@ -312,7 +312,7 @@ def test_pauses_and_resumptions_of_many_at_once_leave_subscriptions_as_the_list_
 
     def operate(scope: Scope) -> None:
         try:
-            pauses = mongo_harness.other_process().pauses
+            pauses = mongo_harness.other_process().part(MongoPauses)
             for _ in range(2):
                 pauses.pause(scope, said())
                 pauses.resume(scope, said())
