@@ -43,8 +43,7 @@ class Projector:
         require_id(self.kind, "projector kind")
 
     @property
-    def wording(self) -> Wording:
-        """The words for its error messages."""
+    def _wording(self) -> Wording:
         return Wording(self.kind, "projector", "the move", "two projectors are of kind")
 
 

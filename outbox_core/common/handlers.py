@@ -1,4 +1,5 @@
 """What the registries of bots, projectors and observers share. They fill as `load_bots` imports modules."""
+# ruff: noqa: SLF001 - the handlers' classes are public, and their wording is not
 
 from __future__ import annotations
 
@@ -43,7 +44,7 @@ class Registered(Protocol):
     @property
     def function(self) -> Callable[..., Any]: ...  # noqa: D102 - see the types
     @property
-    def wording(self) -> Wording: ...  # noqa: D102
+    def _wording(self) -> Wording: ...
     @property
     def transactional(self) -> bool: ...  # noqa: D102
     @property
@@ -67,7 +68,7 @@ class Registry(Generic[_Handler]):
 
         Raises ConfigurationError if another function has the id.
         """
-        wording = handler.wording
+        wording = handler._wording
         old_name = _qualified_name(self._handlers.get(wording.id, handler))
         new_name = _qualified_name(handler)
         if old_name != new_name:
@@ -89,7 +90,7 @@ class Registry(Generic[_Handler]):
             maximum = limits.transactional_time_limit if handler.transactional else limits.max_time_limit
             if handler.time_limit is not None and handler.time_limit > maximum:
                 raise ConfigurationError(
-                    f"{handler.wording.label}: time_limit {duration_text(handler.time_limit)} "
+                    f"{handler._wording.label}: time_limit {duration_text(handler.time_limit)} "
                     f"is above {setting} ({duration_text(maximum)})"
                 )
 
@@ -141,7 +142,7 @@ def time_limit_of(label: str, value: Duration | None) -> timedelta | None:
 def require_callable(handler: Registered, *, may_be_async: bool = False) -> None:
     """Raise ConfigurationError unless the handler's function can be called with its argument."""
     function = handler.function
-    wording = handler.wording
+    wording = handler._wording
     if not callable(function):
         raise ConfigurationError(f"{wording.label} is not callable")
     name = f"{wording.label}: {_qualified_name(handler)}"

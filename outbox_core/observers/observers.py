@@ -106,8 +106,7 @@ class Observer:
         require_id(self.consumer_id, "consumer id")
 
     @property
-    def wording(self) -> Wording:
-        """The words for its error messages."""
+    def _wording(self) -> Wording:
         return Wording(self.consumer_id, "observer", "the observation", "two observers are registered for consumer")
 
     def limit(self, limits: Limits) -> timedelta:
@@ -192,7 +191,7 @@ def observer(
             )
         require_callable(handler)
         if reconcile is not None:
-            require_synchronous(reconcile, f"{handler.wording.label}: reconcile", ConfigurationError)
+            require_synchronous(reconcile, f"observer {consumer_id!r}: reconcile", ConfigurationError)
         observers.add(handler)
         return function
 

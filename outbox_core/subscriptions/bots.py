@@ -80,8 +80,7 @@ class Bot:
         require_id(self.bot_id, "bot id")
 
     @property
-    def wording(self) -> Wording:
-        """The words for its error messages."""
+    def _wording(self) -> Wording:
         return Wording(self.bot_id, "bot", "the run", "two bots are called")
 
     @property

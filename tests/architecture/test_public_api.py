@@ -93,7 +93,7 @@ def test_nothing_of_the_last_release_is_removed_or_changed(tmp_path):
     paths = list(public_paths(released))
     assert {"Outbox", "install", "testing.OutboxTest", "errors.OutboxError", "dev.EmbeddedMongo"} <= set(paths)
     assert len(api(released, paths).members) == len(paths)
-    assert breakages(released, load(ROOT), paths) == ANNOUNCED
+    assert breakages(released, load(ROOT), paths) == sorted(ANNOUNCED)
 
 
 SAMPLE = "class Base:\n    def send(self, name, *, tenant=None): ...\n\nclass Outbox(Base): ...\n"

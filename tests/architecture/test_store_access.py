@@ -34,4 +34,7 @@ def test_only_stores_name_collections():
     naming = {name for name, text in sources.items() if re.search(r"database(\[|\.get_collection\()", text)}
     stores = {name for name in naming if re.search(r"(^|/)(store|schema|mongo|memory)[/.]", name)}
     assert stores
-    assert naming - stores == {"worker/celery/install.py"}  # It hands a collection to the writer of steps.
+    assert naming - stores == {
+        "django/conf.py",  # Its `database` is Django's setting.
+        "worker/celery/install.py",  # It hands a collection to the writer of steps.
+    }

@@ -477,20 +477,14 @@ def test_what_is_appended_while_a_drain_clears_the_flag_is_drained_by_it(harness
     clears = 0
     log = store.part(MongoEventLog)
 
-    class Racing:
-        def __getattr__(self, name: str) -> object:
-            return getattr(log, name)
+    def clear_undrained(reached_seq: int) -> bool:
+        nonlocal clears
+        clears += 1
+        if clears == 1:
+            append(store, runtime, "b")
+        return log.clear_undrained(reached_seq)
 
-        def clear_undrained(self, reached_seq: int) -> bool:
-            nonlocal clears
-            clears += 1
-            if clears == 1:
-                append(store, runtime, "b")
-            return log.clear_undrained(reached_seq)
-
-    racing = FaultyStore(harness.store).tenant(ACME)
-    object.__setattr__(racing, "log", Racing())
-    report = drain(racing, runtime)
+    report = drain(with_calls(store, "log", clear_undrained=clear_undrained), runtime)
     assert (report.step, report.reached_seq, clears) == (Step.CAUGHT_UP, 2, 2)
     assert sorted(rows_of(harness, ACME)) == ["a|s", "b|s"]
 

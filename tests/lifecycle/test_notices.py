@@ -181,7 +181,7 @@ def test_no_delivery_starts_after_a_lease_renewal_is_refused(harness: Harness) -
     watched(store, runtime, 1)
     taken = as_observed(store).consumers.lease("cache", "worker", runtime.limits.consumer_lease)
     assert taken is not None
-    with ConsumerHeartbeat(store, runtime, taken, runtime.clock.monotonic()) as heart:
+    with ConsumerHeartbeat(as_observed(store), runtime, taken, runtime.clock.monotonic()) as heart:
         with heart.quiet(OVER) as held:
             assert held
         assert heart.holds
@@ -218,7 +218,7 @@ class Hosting:
     def __init__(self, harness: Harness, runtime: Runtime) -> None:
         self.runtime, self.settings, self._harness = runtime, runtime, harness
         self.require_schema = lambda **_: None
-        self.lifecycle = harness.store
+        self.lifecycle = as_observed(harness.store)
 
     def consumers(self, tenant: str) -> Consumers:
         return Consumers(as_observed(self._harness.store.tenant(tenant)))

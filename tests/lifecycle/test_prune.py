@@ -15,7 +15,6 @@ from outbox_core.observers.api import Consumers
 from outbox_core.observers.consumers import LetterState, Poll, Start
 from outbox_core.observers.poll import observe_lifecycle
 from outbox_core.observers.ticks import Pruned, prune_lifecycle
-from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from tests.harness.examples import said
 from tests.harness.faults import FaultyStore, with_calls
 from tests.harness.lifecycle import CURSORS, begun, deletion, register, tell, tell_many
@@ -34,11 +33,11 @@ class Tenants:
     """A store some of whose tenants a test has changed."""
 
     def __init__(self, store: Store, **changed: Tenant) -> None:
-        self.maintenance, self.metrics, self.pauses = store.maintenance, store.part(MongoMetricsStore), store.pauses
-        self._store, self._changed = store, changed
+        self._store, self._changed = as_observed(store), changed
+        self.maintenance = self._store.maintenance
 
-    def tenant(self, tenant_id: str) -> Tenant:
-        return self._changed.get(tenant_id) or self._store.tenant(tenant_id)
+    def tenant(self, tenant_id: str):
+        return as_observed(self._changed.get(tenant_id) or self._store.tenant(tenant_id))
 
 
 def prune(harness: Harness, store: Store | None = None, **limits: Any) -> Pruned | None:

@@ -102,8 +102,7 @@ def test_outside_the_stores_the_document_is_used_only_to_output_all_fields():
     package = Path(outbox_core.__file__).parent
     paths = [path for path in package.rglob("*.py") if ".document" in path.read_text() and reads_document(path)]
     names = {path.relative_to(package).as_posix() for path in paths}
-    folders, suffixes = ("stores/", "engine/store/", "engine/mongo/"), ("_codec.py", "_mongo.py")
-    users = {name for name in names if not name.startswith(folders) and not name.endswith(suffixes)}
+    users = {name for name in names if not {"store", "mongo", "schema", "memory"} & {*Path(name).parts}}
     readers = {"engine/model/stored.py", "engine/model/stored_entries.py"}
     outputs = {"cli/effects.py", "operations/dead_letters.py", "operations/listing.py", "operations/masking.py"}
     assert users - readers == outputs

@@ -102,7 +102,7 @@ def test_of_many_processes_at_once_one_gets_the_lease(harness: Harness) -> None:
     register(harness.acme)
     with ThreadPoolExecutor(4) as pool:
         stores = [(harness.other_process().tenant("acme"), f"worker-{number}") for number in range(8)]
-        taken = list(pool.map(lambda one: one[0].consumers.lease("cache", one[1], LEASE), stores))
+        taken = list(pool.map(lambda one: as_observed(one[0]).consumers.lease("cache", one[1], LEASE), stores))
     assert sum(one is not None for one in taken) == 1
 
 

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
     Databases = Callable[[str], Database[dict[str, Any]]]
 
-ADAPTERS = Path(schema.__file__).parent
+PACKAGE = Path(schema.__file__).parents[1]
 RECORD = "schema_versions"
 
 
@@ -285,9 +285,10 @@ def test_using_every_feature_creates_no_schema_object_outside_the_steps(mongo_ha
 def test_only_the_steps_make_collections_and_indexes() -> None:
     makes = {"create_collection", "create_index", "create_indexes"}
     makers = {
-        path.name
-        for path in ADAPTERS.glob("*.py")
+        path.relative_to(PACKAGE).as_posix()
+        for path in PACKAGE.rglob("*.py")
+        if ".create_" in path.read_text("utf-8")
         for node in ast.walk(ast.parse(path.read_text("utf-8")))
         if isinstance(node, ast.Attribute) and node.attr in makes
     }
-    assert makers == {"schema_changes.py"}
+    assert makers == {"schema/changes.py"}
