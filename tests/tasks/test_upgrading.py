@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from outbox_core.cli import outbox as commands
 from outbox_core.operations.health.doctor import Doctor
-from outbox_core.schema.steps import STEPS, background_steps
+from outbox_core.schema.steps import STEPS, MongoSchema, background_steps
 from outbox_core.worker.upkeep.schema import after_step
 from tests.harness.upgrading import LATEST, forget_steps, open_transaction, without_steps
 from tests.waiting import wait_until
@@ -35,7 +35,7 @@ def test_only_the_steps_that_workers_need_are_required(named_outbox, named_datab
         refused = CliRunner().invoke(commands, "tasks list --kind all")
         assert (refused.exit_code, "an index that is not built yet" in refused.stderr) == (2, True)
 
-        review = after_step(named_outbox.store, "retention", lambda: -1.0)
+        review = after_step(named_outbox.store.part(MongoSchema), "retention", lambda: -1.0)
         assert review() > 0
     assert review() == -1
     assert logging.getLogger("outbox.schema").level == logging.NOTSET

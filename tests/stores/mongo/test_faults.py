@@ -27,6 +27,7 @@ from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
 from tests.harness.examples import claim, ids_of, materialize, new_event, subscription
+from tests.harness.faults import with_calls
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, cursor_of, drain, drain_whole, rows_of, run_whole, until_all_settled
 from tests.stores.mongo.faults import failing
@@ -34,8 +35,6 @@ from tests.stores.mongo.profiling import profiled
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.subscriptions.bots import Run
@@ -435,28 +434,14 @@ def test_an_appended_id_that_exists_is_left_out_and_one_that_races_past_the_chec
                 append(mongo_harness.acme, runtime, "raced")
                 return answer
 
-            object.__setattr__(transaction._store, "log", _With(store.part(MongoEventLog), find=find_then_race))
-        else:
-            object.__setattr__(transaction._store, "log", log)
+            transaction._store = with_calls(store, "log", find=find_then_race)
         return transaction
 
-    log = store.part(MongoEventLog)
     published = run_in_transaction(store, runtime, body).published
     assert len(bodies) == 2
     assert {event_id: seen.duplicate for event_id, seen in published.items()} == {"known": True, "raced": True}
     assert len(mongo_harness.raw("notes")) == 1
     assert drain(store, runtime).step is Step.CAUGHT_UP
-
-
-class _With:
-    """A port with one call replaced."""
-
-    def __init__(self, port: object, **calls: Callable[..., object]) -> None:
-        self._port = port
-        self.__dict__.update(calls)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._port, name)
 
 
 @pytest.mark.promise("E02", "E12", "E43")
