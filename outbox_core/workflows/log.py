@@ -1,4 +1,4 @@
-"""The step log of a claimed run. It has the parts that docs/architecture.md lists, and calls them in order."""
+"""The step log of a claimed run. It has the parts that README.md lists, and calls them in order."""
 
 from __future__ import annotations
 

@@ -175,7 +175,7 @@ def test_a_crash_or_stall_at_a_call_keeps_every_guarantee_on_mongodb(
 def test_every_store_method_gets_a_fault_or_has_a_reason_for_its_exemption(
     request: pytest.FixtureRequest, store: str, twin_stage: TwinStage
 ) -> None:
-    """The calls come from the stores' classes: a new one that no play makes fails here, and counts as one that writes."""
+    """A store's new method that no play calls fails here, and counts as one that writes."""
     struck = set()
     for play in PLAYS:
         if store in play.stores:

@@ -1,4 +1,4 @@
-"""Checks the times stated in docs/architecture.md, under "When a call starts". `pytest -s` prints the figures."""
+"""Checks the times stated in the README of this folder. `pytest -s` prints the figures."""
 
 from contextlib import contextmanager
 from functools import cache, partial

@@ -39,6 +39,7 @@ from outbox_core.events.store.model import JOURNAL_ITEMS, Allocation, Cursor, He
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Set as AbstractSet
 
     from bson.raw_bson import RawBSONDocument
     from pymongo.collection import Collection
@@ -261,13 +262,13 @@ class MongoEventLog:
             )
         return flagged.modified_count == 1
 
-    def add_batch(self, sources: set[str], batch: str) -> None:
+    def add_batch(self, sources: AbstractSet[str], batch: str) -> None:
         """Record that a batch has had the data of these events, and of the events of these earlier batches.
 
         Until the index is built, a batch of other batches' calls reads all of the tenant's events.
         """
         earlier = sorted(filter(is_batch_source, sources))
-        event_keys = sources.difference(earlier)
+        event_keys = set(sources).difference(earlier)
         update = [{"$set": {"batches": {"$setUnion": [{"$ifNull": ["$batches", []]}, {"$literal": [batch]}]}}}]
         if event_keys:
             with translated():

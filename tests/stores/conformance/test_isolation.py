@@ -608,7 +608,7 @@ ATTACKS: dict[str, Attack] = {
     "subscriptions.remember": (lambda acme, _: acme.part(MongoSubscriptions).remember([]), ""),
     "subscriptions.remembered": (lambda acme, v: acme.part(MongoSubscriptions).remembered(v.rules), None),
     "subscriptions.versions": (lambda acme, _: list(acme.part(MongoSubscriptions).versions("sub")), []),
-    "pauses.of_tenant": (lambda acme, _: acme.subscriptions.pauses(), frozenset()),
+    "pauses.of_tenant": (lambda acme, _: acme.pauses(), frozenset()),
     "subscriptions.pauses_and_hold": (
         lambda acme, _: acme.part(MongoSubscriptions).pauses_and_hold("#endpoint:0"),
         (frozenset(), timedelta(0)),
