@@ -18,7 +18,7 @@ from outbox_core.settings import Settings, parse_count, variable_names
 from tasks.app import app
 
 ROOT = Path(__file__).parents[2]
-PATTERNS = ("*.md", "docs/**/*.md", "outbox_core/**/*.md", "tests/*.md")
+PATTERNS = ("*.md", "docs/**/*.md", "outbox_core/**/*.md", "tests/*.md", "tests/simulation/*.md")
 DOCUMENTS = sorted(path.relative_to(ROOT) for pattern in PATTERNS for path in ROOT.glob(pattern))
 
 

@@ -434,7 +434,7 @@ def test_an_appended_id_that_exists_is_left_out_and_one_that_races_past_the_chec
                 append(mongo_harness.acme, runtime, "raced")
                 return answer
 
-            transaction._store = with_calls(store, "log", find=find_then_race)
+            transaction._appends[ACME].store = with_calls(store, "log", find=find_then_race)
         return transaction
 
     published = run_in_transaction(store, runtime, body).published

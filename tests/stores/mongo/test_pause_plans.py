@@ -217,7 +217,7 @@ def test_a_subscription_that_is_made_while_its_bots_pause_is_written_is_paused_w
         if not added.is_set() and looks_first:
             add()
 
-    pauses: MongoPauses = mongo_harness.store.pauses
+    pauses: MongoPauses = mongo_harness.store.part(MongoPauses)
     late = pauses._mark_late
 
     def first_add(*args: Any) -> bool:
@@ -291,7 +291,7 @@ def test_a_mark_that_comes_late_does_not_outlive_the_pause(mongo_harness: MongoH
     """Whoever made a rule has seen the pause, and marks the rule only when it is lifted."""
     store = mongo_harness.acme
     store.part(MongoSubscriptions).add(subscription("s"))
-    pauses: MongoPauses = mongo_harness.store.pauses
+    pauses: MongoPauses = mongo_harness.store.part(MongoPauses)
     pauses.pause(BOT, said())
     rule = store.part(MongoSubscriptions).get(["s"])["s"]
     assert isinstance(rule, Subscription)
