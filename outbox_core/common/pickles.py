@@ -1,4 +1,4 @@
-"""Load the objects that an earlier release has pickled, for example as a task's argument."""
+"""Find the classes that stored data names by their former modules, as a pickled argument or a step's value does."""
 
 from __future__ import annotations
 
@@ -31,17 +31,32 @@ _PACKAGES = (
     "tasks.steps",
 )
 
-MOVED = {
+STORED_AS = {
     "admin.dead_letters": "engine.model.dead_letters",
     "admin.pausing": "subscriptions.pausing",
+    "admin.remains": "engine.model.remains",
+    "admin.write_refusals": "operations.health.write_refusals",
     "events.bots": "subscriptions.bots",
     "events.drain": "subscriptions.drain",
+    "events.endpoints": "subscriptions.endpoints",
+    "events.search": "operations.events.store.model",
     "lifecycle.api": "observers.api",
     "lifecycle.consumers": "observers.consumers",
+    "lifecycle.delivery": "observers.delivery",
     "lifecycle.events": "observers.events",
     "lifecycle.observers": "observers.observers",
+    "tasks.steps.delivering": "tasks.signals.delivering",
     "tasks.steps.received": "tasks.signals.model",
-    "telemetry.context": "engine.telemetry.context",
+    "telemetry.meters": "engine.telemetry.meters",
+    "telemetry.task_runs": "engine.telemetry.task_runs",
+}
+"""The modules of release 0.9.0 that have moved with classes that users can store, each with its present name.
+
+Steps, errors and receipts still name the former module, so that both releases understand each other's.
+"""
+
+MOVED = {
+    **STORED_AS,
     "api": "outbox",
     "application.add_subscription": "subscriptions.subscribing",
     "application.ingest_delivery": "sources.ingest",
@@ -102,7 +117,21 @@ RENAMED: dict[str, dict[str, str]] = {
 }
 """The former and current names of a former module's classes and functions."""
 
+_STORED_NAMES = {_PREFIX + present: _PREFIX + former for former, present in STORED_AS.items()}
+_STORED_NAMES[f"{_PREFIX}observers.cards"] = f"{_PREFIX}boards.model"  # That module still imports both classes.
+
 _is_decoding = ContextVar("outbox_is_decoding", default=False)
+
+
+def stored_module(cls: type) -> str:
+    """Return the name under which a class's module is stored."""
+    return _STORED_NAMES.get(cls.__module__, cls.__module__)
+
+
+def present_module(stored: str) -> str:
+    """Return the present name of a module in STORED_AS, or else the argument."""
+    present = STORED_AS.get(stored.removeprefix(_PREFIX)) if stored.startswith(_PREFIX) else None
+    return _PREFIX + present if present else stored
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Objects that earlier releases have pickled: in modules that have moved, or without the fields that are newer."""
+"""Objects that earlier releases have stored: in modules that have moved, or without the fields that are newer."""
 
 import base64
 import importlib
@@ -10,12 +10,16 @@ from datetime import UTC, datetime
 import pytest
 from celery import Celery
 
-from outbox_core import Limit, Pause
+from outbox_core import Card, Limit, Pause, Resumed, Signal, Start
 from outbox_core.common.pickles import MOVED, former_modules
 from outbox_core.engine.model.call_messages import ENCODED
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.settings import Settings
 from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.signals.delivering import InboxFullError
+from outbox_core.tasks.sql.fingerprints import Fingerprint
+from outbox_core.tasks.values.errors import decode_error, encode_error
+from outbox_core.tasks.values.plain import from_plain, to_plain
 from outbox_core.telemetry.metrics import ActiveAlarm
 from tests.harness.apps import installed
 
@@ -70,3 +74,37 @@ def test_a_stored_result_names_a_former_module(backend):
     app.conf.update(result_serializer="pickle", accept_content=["pickle"])
     with installed(app, Settings()):
         assert app.backend.decode_result(pickled_by_0_6({"status": "SUCCESS", "result": Limit}))["result"] is Limit
+
+
+STORED_BY_0_9 = [
+    (Card(tenant_id="acme", card_id="c1"), "boards.model:Card", "ffaefd25f29eb5df8042fc8e36bc5254"),
+    (Resumed(changed=True), "admin.pausing:Resumed", "14c3d6594c653022259b9a81d54fb60d"),
+    (Start.LATEST, "lifecycle.consumers:Start", "d03b745e58cceb769beb76dab90d9fbc"),
+]
+
+
+@pytest.mark.parametrize(("value", "name", "digest"), STORED_BY_0_9)
+def test_a_moved_class_keeps_its_name_in_steps_and_receipts(value, name, digest):
+    plain, types = to_plain(value)
+    assert types[f"outbox_core.{name}"] == [""]
+    assert from_plain(plain, types) == value
+    assert Fingerprint(value).digest == digest
+
+
+def test_a_stored_signal_is_restored():
+    signal = Signal("approval", True, "s1", None)
+    assert from_plain(to_plain(signal)[0], {"outbox_core.tasks.steps.received:Signal": [""]}) == signal
+
+
+def test_a_moved_error_keeps_its_name_in_steps():
+    app = Celery(set_as_current=False)
+    text = encode_error(app, "json", InboxFullError("it is full"))
+    assert "outbox_core.tasks.steps.delivering.InboxFullError" in text
+    assert type(decode_error(app, "json", text)) is InboxFullError
+
+
+def test_a_failed_tasks_error_names_a_former_module():
+    app = Celery(backend="outbox", set_as_current=False)
+    stored = {"exc_type": "InboxFullError", "exc_module": "outbox_core.tasks.steps.delivering", "exc_message": ["full"]}
+    with installed(app, Settings()):
+        assert type(app.backend.exception_to_python(stored)) is InboxFullError

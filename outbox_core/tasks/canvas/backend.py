@@ -17,7 +17,7 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id, is_built_in, require_event_id, require_id
-from outbox_core.common.pickles import former_modules
+from outbox_core.common.pickles import former_modules, present_module
 from outbox_core.common.redaction import hidden_values, without_values
 from outbox_core.common.user_code import positional_parameters
 from outbox_core.engine.model.chunks import is_large
@@ -100,6 +100,12 @@ class DurableBackend(FailureHooks):
         """Decode a stored result or error, whose pickle may name a module of an earlier release."""
         with former_modules():
             return super().decode(payload)
+
+    def exception_to_python(self, exc: Any) -> Any:
+        """Restore a stored error, whose class may be in a module that has moved."""
+        if isinstance(exc, dict) and isinstance(exc.get("exc_module"), str):
+            exc = {**exc, "exc_module": present_module(exc["exc_module"])}
+        return super().exception_to_python(exc)
 
     def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
         """Log a failure during a durable run. The tracer would fail the task, or skip its error links."""

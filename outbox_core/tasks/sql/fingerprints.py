@@ -35,6 +35,8 @@ from types import (
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from outbox_core.common.pickles import stored_module
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -78,25 +80,19 @@ _TOOLS = (
 _ROWS = ("asyncpg:Record", "sqlalchemy.engine:Row")
 
 _STORED_MODULES = {
-    "outbox_core.subscriptions.pausing": "outbox_core.admin.pausing",
-    "outbox_core.subscriptions.bots": "outbox_core.events.bots",
-    "outbox_core.subscriptions.drain": "outbox_core.events.drain",
-    "outbox_core.observers.api": "outbox_core.lifecycle.api",
-    "outbox_core.observers.consumers": "outbox_core.lifecycle.consumers",
-    "outbox_core.observers.events": "outbox_core.lifecycle.events",
-    "outbox_core.observers.observers": "outbox_core.lifecycle.observers",
-    "outbox_core.tasks.signals.model": "outbox_core.tasks.steps.received",
-    "outbox_core.engine.telemetry.context": "outbox_core.telemetry.context",
-    "outbox_core.engine.model.dead_letters": "outbox_core.effects.dead_letters",
+    "outbox_core.admin.dead_letters": "outbox_core.effects.dead_letters",
     "outbox_core.engine.limits.quotas": "outbox_core.effects.quotas",
     "outbox_core.engine.model.batches": "outbox_core.effects.batches",
     "outbox_core.engine.model.effect": "outbox_core.effects.model",
     "outbox_core.engine.pauses.scopes": "outbox_core.effects.pauses",
 }
-"""Stored receipts depend on the module of each argument's class, such as those inside an `Event`. These have moved."""
+"""Stored receipts depend on the module of each argument's class, such as those inside an `Event`.
+
+They use these names instead of those of `stored_module`.
+"""
 
 _NEWER_FLAGS = {"outbox_core.engine.limits.quotas": ("per_key", "until")}
-"""They also depend on its attributes. Earlier releases lacked these, so each counts only if it is set."""
+"""They also depend on its attributes. Some stored receipts lack these, so each counts only if it is set."""
 
 _DERIVED = {
     "outbox_core.engine.model.effect": (
@@ -105,7 +101,7 @@ _DERIVED = {
     ),
     "outbox_core.engine.pauses.scopes": ("is_automatic",),
 }  # fmt: skip
-"""Release 0.7.0 lacked these attributes, and they are set on stored objects too, so they never count."""
+"""Some stored receipts lack these attributes, and they are set on stored objects too, so they never count."""
 
 
 class Fingerprint:
@@ -187,7 +183,7 @@ class _Reader:
         fields = _attributes(value)
         if fields is None or objects == 0:
             return self._identity(value)
-        module = type(value).__module__
+        module = stored_module(type(value))
         unset = [name for name in _NEWER_FLAGS.get(module, ()) if not fields.get(name)]
         for name in (*unset, *_DERIVED.get(module, ())):
             fields.pop(name, None)
@@ -238,7 +234,7 @@ def _parts(value: Any) -> list[object] | None:  # noqa: PLR0911 - one case for e
     if issubclass(kind, ModuleType):
         return [value.__name__]
     if issubclass(kind, type):
-        return [value.__module__, value.__qualname__]
+        return [stored_module(value), value.__qualname__]
     return [bytes(value)] if issubclass(kind, bytes | bytearray | memoryview) else None
 
 

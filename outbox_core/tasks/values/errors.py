@@ -11,6 +11,7 @@ from enum import Enum
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from outbox_core.common.pickles import stored_module
 from outbox_core.common.redaction import is_secret, without_values
 from outbox_core.common.user_code import SuppressErrors
 from outbox_core.engine.workflows.finality import FINALITY, Finality
@@ -310,7 +311,7 @@ def _rebuilt(classes: Iterable[type[Exception]], arguments: list[Any], attribute
 
 
 def _class_name(cls: type) -> str:
-    return f"{cls.__module__}.{cls.__qualname__}"
+    return f"{stored_module(cls)}.{cls.__qualname__}"
 
 
 def _subclasses(cls: type[_T]) -> Iterator[type[_T]]:

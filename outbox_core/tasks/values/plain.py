@@ -1,6 +1,6 @@
 """Split a value into plain data and the types that this loses, and join the two again.
 
-Undos, operators and release 0.8.0 read only the plain data. The types are stored beside it, as a dict from each type's
+Undos and operators read only the plain data. The types are stored beside it, as a dict from each type's
 name to the paths at which it occurs, such as `{"tuple": ["['size']"]}`.
 """
 
@@ -22,6 +22,8 @@ from zoneinfo import ZoneInfo
 
 from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
+
+from outbox_core.common.pickles import present_module, stored_module
 
 Types = dict[str, list[str]]
 
@@ -57,7 +59,7 @@ def to_plain(value: object, convert_other: Callable[[Any], object] = lambda othe
 
     def convert(part: Any, path: str) -> Any:
         if is_own(part):
-            name = f"{type(part).__module__}:{type(part).__qualname__}"
+            name = f"{stored_module(type(part))}:{type(part).__qualname__}"
             part = _content(part)
         elif isinstance(part, Mapping) and not all(isinstance(key, str) for key in part):
             name, part = _PAIRS, [list(pair) for pair in part.items()]
@@ -109,7 +111,8 @@ def _content(own: Any) -> object:
 def _own(name: str, content: Any) -> object:
     """Rebuild one of the outbox's objects. If a release has moved or changed its class, it keeps its attributes."""
     with suppress(ImportError, AttributeError, TypeError, StopIteration):
-        kind = resolve_name(name)
+        module, _, qualified_name = name.partition(":")
+        kind = resolve_name(f"{present_module(module)}:{qualified_name}")
         if issubclass(kind, Enum):
             return next(member for member in kind if _content(member) == content)
         if issubclass(kind, tuple):
