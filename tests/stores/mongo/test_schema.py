@@ -274,6 +274,7 @@ def test_using_every_feature_creates_no_schema_object_outside_the_steps(mongo_ha
     mongo_harness.store.part(MongoResults).put("key", "{}", None)
     mongo_harness.store.part(MongoOutput).insert([Page(Position("acme|#task|t|0", 1), End(2), "t", "run", [])])
     mongo_harness.store.workers.record(report())
+    store.effects.mark_shutdown("worker")
     mongo_harness.store.part(MongoMetricsStore).add({("settled", "done"): 1.0})
     mongo_harness.store.part(MongoMetricsStore).raised([Raised(alarm="dead_event", subject="acme", text="it broke")])
     written = {name for name in described(mongo_harness.database) if mongo_harness.raw(name)}
