@@ -11,7 +11,7 @@ from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, TypeVarTuple, cast
 
 from outbox_core.common.ids import as_id, is_text
 from outbox_core.common.limits import MAX_JSON_DEPTH
@@ -22,6 +22,8 @@ from outbox_core.errors import DefinitiveError, EventTooLargeError, InvalidInput
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+_T = TypeVar("_T")
+_Ts = TypeVarTuple("_Ts")
 
 _INT_BITS = 63
 _REPR_CHARS = 200
@@ -168,6 +170,26 @@ def stored_time(document: Mapping[str, Any], name: str) -> datetime | None:
     """Return a field of a document that may be damaged, or None if it is not a date."""
     value = document.get(name)
     return value if isinstance(value, datetime) else None
+
+
+def stored_flag(document: Mapping[str, Any], name: str) -> bool:
+    """Return a field of a document that may be damaged, or False if it is not a boolean."""
+    return document.get(name) is True
+
+
+def has_value(document: Mapping[str, Any], name: str) -> bool:
+    """Return whether a document has a field of any type that is not empty, zero or false."""
+    return bool(document.get(name))
+
+
+def stored_id_list(document: Mapping[str, Any], name: str) -> list[str]:
+    """Return the ids in a field of a document that may be damaged, like `stored_ids`."""
+    return stored_ids(document.get(name))
+
+
+def stored_field(read: Callable[[Mapping[str, Any], *_Ts], _T], *args: *_Ts) -> _T:
+    """Declare a property that returns `read(self.document, *args)`. Type checkers see the type of its value."""
+    return cast("_T", property(lambda self: read(self.document, *args)))
 
 
 def stored_ids(value: object) -> list[str]:

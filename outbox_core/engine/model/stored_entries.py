@@ -7,9 +7,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from operator import contains
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
+from outbox_core.common.payload import (
+    has_value,
+    stored_count,
+    stored_field,
+    stored_flag,
+    stored_id_list,
+    stored_text,
+    stored_time,
+)
 from outbox_core.engine.workflows.steps import PageRange
 
 if TYPE_CHECKING:
@@ -52,20 +61,14 @@ class UndoEntry:
 
     document: Mapping[str, Any]
 
-    @property
-    def name(self) -> str:
-        """The name of the step whose work it undoes."""
-        return stored_text(self.document, "name")
+    name = stored_field(stored_text, "name")
+    """The name of the step whose work it undoes."""
 
-    @property
-    def signature(self) -> str:
-        """Its encoded signature, or "" if it was dropped."""
-        return stored_text(self.document, "signature")
+    signature = stored_field(stored_text, "signature")
+    """Its encoded signature, or "" if it was dropped."""
 
-    @property
-    def result(self) -> str:
-        """The encoded result of its step, if it was inherited from a replaced task."""
-        return stored_text(self.document, "result")
+    result = stored_field(stored_text, "result")
+    """The encoded result of its step, if it was inherited from a replaced task."""
 
     @property
     def step_key(self) -> tuple[str, int] | None:
@@ -84,65 +87,41 @@ class HistoryEntry:
 
     document: Mapping[str, Any]
 
-    @property
-    def edge(self) -> str:
-        """The name of the change of state, from `engine/model/states.py`."""
-        return stored_text(self.document, "edge")
+    edge = stored_field(stored_text, "edge")
+    """The name of the change of state, from `engine/model/states.py`."""
 
-    @property
-    def at(self) -> datetime | None:
-        """When the state changed."""
-        return stored_time(self.document, "at")
+    at = stored_field(stored_time, "at")
+    """When the state changed."""
 
-    @property
-    def claim_id(self) -> str:
-        """The claim that ended."""
-        return stored_text(self.document, "claim_id")
+    claim_id = stored_field(stored_text, "claim_id")
+    """The claim that ended."""
 
-    @property
-    def claimed_by(self) -> str:
-        """The id of the claim's worker."""
-        return stored_text(self.document, "claimed_by")
+    claimed_by = stored_field(stored_text, "claimed_by")
+    """The id of the claim's worker."""
 
-    @property
-    def claimed_at(self) -> datetime | None:
-        """When the claim began."""
-        return stored_time(self.document, "claimed_at")
+    claimed_at = stored_field(stored_time, "claimed_at")
+    """When the claim began."""
 
-    @property
-    def run_times(self) -> RunTimes | None:
-        """When the function ran during the claim."""
-        return read_run_times(self.document)
+    run_times = stored_field(read_run_times)
+    """When the function ran during the claim."""
 
-    @property
-    def error(self) -> str:
-        """The failure's message."""
-        return stored_text(self.document, "error")
+    error = stored_field(stored_text, "error")
+    """The failure's message."""
 
-    @property
-    def error_class(self) -> str:
-        """The name of the failure's class."""
-        return stored_text(self.document, "error_class")
+    error_class = stored_field(stored_text, "error_class")
+    """The name of the failure's class."""
 
-    @property
-    def by(self) -> str:
-        """The operator's name."""
-        return stored_text(self.document, "by")
+    by = stored_field(stored_text, "by")
+    """The operator's name."""
 
-    @property
-    def why(self) -> str:
-        """The operator's reason."""
-        return stored_text(self.document, "why")
+    why = stored_field(stored_text, "why")
+    """The operator's reason."""
 
-    @property
-    def accepts_changes(self) -> bool:
-        """Whether the operator has dropped the task's open wait."""
-        return bool(self.document.get("accept_changes"))
+    accepts_changes = stored_field(has_value, "accept_changes")
+    """Whether the operator has dropped the task's open wait."""
 
-    @property
-    def operation(self) -> str:
-        """The id of the operator's command."""
-        return stored_text(self.document, "operation")
+    operation = stored_field(stored_text, "operation")
+    """The id of the operator's command."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,105 +130,69 @@ class StepEntry:
 
     document: Mapping[str, Any]
 
-    @property
-    def kind(self) -> str:
-        """A value of `StepKind`."""
-        return stored_text(self.document, "kind")
+    kind = stored_field(stored_text, "kind")
+    """A value of `StepKind`."""
 
-    @property
-    def name(self) -> str:
-        """The name that the task gave it."""
-        return stored_text(self.document, "name")
+    name = stored_field(stored_text, "name")
+    """The name that the task gave it."""
 
-    @property
-    def number(self) -> int:
-        """The number that distinguishes it from other steps with the same name."""
-        return stored_count(self.document, "number")
+    number = stored_field(stored_count, "number")
+    """The number that distinguishes it from other steps with the same name."""
 
-    @property
-    def reply_to(self) -> str:
-        """The id of the signal that it answers."""
-        return stored_text(self.document, "reply_to")
+    reply_to = stored_field(stored_text, "reply_to")
+    """The id of the signal that it answers."""
 
-    @property
-    def began(self) -> datetime | None:
-        """When it started."""
-        return stored_time(self.document, "began")
+    began = stored_field(stored_time, "began")
+    """When it started."""
 
-    @property
-    def at(self) -> datetime | None:
-        """When it was last stored."""
-        return stored_time(self.document, "at")
+    at = stored_field(stored_time, "at")
+    """When it was last stored."""
 
-    @property
-    def until(self) -> datetime | None:
-        """The end of a sleep, or the timeout of a wait."""
-        return stored_time(self.document, "until")
+    until = stored_field(stored_time, "until")
+    """The end of a sleep, or the timeout of a wait."""
 
-    @property
-    def value(self) -> str:
-        """What it returned, encoded as the only argument of a call."""
-        return stored_text(self.document, "value")
+    value = stored_field(stored_text, "value")
+    """What it returned, encoded as the only argument of a call."""
 
-    @property
-    def has_error(self) -> bool:
-        """Whether it has failed."""
-        return "error" in self.document
+    has_error = stored_field(contains, "error")
+    """Whether it has failed."""
 
-    @property
-    def error(self) -> str:
-        """Its exception, as JSON."""
-        return stored_text(self.document, "error")
+    error = stored_field(stored_text, "error")
+    """Its exception, as JSON."""
 
-    @property
-    def caught(self) -> bool:
-        """Whether the task caught the step's exception and continued."""
-        return self.document.get("caught") is True
+    caught = stored_field(stored_flag, "caught")
+    """Whether the task caught the step's exception and continued."""
 
-    @property
-    def in_handler(self) -> bool:
-        """Whether it began while the task was handling an exception."""
-        return self.document.get("in_handler") is True
+    in_handler = stored_field(stored_flag, "in_handler")
+    """Whether it began while the task was handling an exception."""
 
-    @property
-    def blocks_retry(self) -> bool:
-        """Whether it began in an exception handler, in an app that refuses a retry after it."""
-        return self.document.get("blocks_retry") is True
+    blocks_retry = stored_field(stored_flag, "blocks_retry")
+    """Whether it began in an exception handler, in an app that refuses a retry after it."""
 
-    @property
-    def handled_by(self) -> str:
-        """For a step that was set aside, the label of a step that the task has run because of its failure."""
-        return stored_text(self.document, "handled_by")
+    handled_by = stored_field(stored_text, "handled_by")
+    """For a step that was set aside, the label of a step that the task has run because of its failure."""
 
     @property
     def signal_position(self) -> str | None:
         """The key in `StoredEffect.signals` of the signal that ended a wait."""
         return str(self.document["signal"]) if "signal" in self.document else None
 
-    @property
-    def holds_signal(self) -> bool:
-        """Whether its signal has moved into it, and would be removed with it."""
-        return "taken" in self.document
+    holds_signal = stored_field(contains, "taken")
+    """Whether its signal has moved into it, and would be removed with it."""
 
-    @property
-    def closes(self) -> bool:
-        """Whether it is a `receive` that has closed the inbox."""
-        return self.document.get("closes") is True
+    closes = stored_field(stored_flag, "closes")
+    """Whether it is a `receive` that has closed the inbox."""
 
-    @property
-    def signal_names(self) -> list[str]:
-        """The names of the signals that a `receive` waits for."""
-        return stored_ids(self.document.get("signal_names"))
+    signal_names = stored_field(stored_id_list, "signal_names")
+    """The names of the signals that a `receive` waits for."""
 
     @property
     def has_result(self) -> bool:
         """Whether it has ended with a value, an error or a signal."""
         return bool(self.document.keys() & {"value", "error", "signal"})
 
-    @property
-    def children(self) -> list[str]:
-        """The ids of the tasks that `step.call` has started. They are removed when all have succeeded."""
-        return stored_ids(self.document.get("children"))
+    children = stored_field(stored_id_list, "children")
+    """The ids of the tasks that `step.call` has started. They are removed when all have succeeded."""
 
     @property
     def pages(self) -> tuple[PageRange, ...]:
@@ -258,10 +201,8 @@ class StepEntry:
         entries = [one for one in listed if isinstance(one, list)] if isinstance(listed, list) else []
         return tuple(PageRange(*one) for one in entries if list(map(type, one)) == [str, int, int])
 
-    @property
-    def chord_id(self) -> str:
-        """The chord of its `children`. Release 0.5.0 removes it when the call succeeds; earlier ones store none."""
-        return stored_text(self.document, "chord_id")
+    chord_id = stored_field(stored_text, "chord_id")
+    """The chord of its `children`. Release 0.5.0 removes it when the call succeeds; earlier ones store none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,27 +211,17 @@ class SignalEntry:
 
     document: Mapping[str, Any]
 
-    @property
-    def signal_id(self) -> str:
-        """The id by which a repeated signal is recognized."""
-        return stored_text(self.document, "signal_id")
+    signal_id = stored_field(stored_text, "signal_id")
+    """The id by which a repeated signal is recognized."""
 
-    @property
-    def name(self) -> str:
-        """The name for which the task waits."""
-        return stored_text(self.document, "name")
+    name = stored_field(stored_text, "name")
+    """The name for which the task waits."""
 
-    @property
-    def value(self) -> str:
-        """The value that was sent, as JSON."""
-        return stored_text(self.document, "value")
+    value = stored_field(stored_text, "value")
+    """The value that was sent, as JSON."""
 
-    @property
-    def at(self) -> datetime | None:
-        """When it was sent."""
-        return stored_time(self.document, "at")
+    at = stored_field(stored_time, "at")
+    """When it was sent."""
 
-    @property
-    def is_question(self) -> bool:
-        """Whether its sender waits for a reply."""
-        return self.document.get("is_question") is True
+    is_question = stored_field(stored_flag, "is_question")
+    """Whether its sender waits for a reply."""

@@ -1,7 +1,9 @@
 """`StoredEffect` reads any document, and the rest of the code reads effects through it."""
 
 import ast
+import inspect
 from datetime import UTC, datetime, timedelta
+from operator import contains
 from pathlib import Path
 
 import pytest
@@ -33,7 +35,10 @@ class EveryField(dict):
 
 
 def properties(reader):
-    return {name: one.fget.__annotations__["return"] for name, one in vars(reader).items() if isinstance(one, property)}
+    """Return the declared type of each property. A `stored_field` has that of the function that reads it."""
+    getters = {name: one.fget for name, one in vars(reader).items() if isinstance(one, property)}
+    reads = {name: inspect.getclosurevars(getter).nonlocals.get("read", getter) for name, getter in getters.items()}
+    return {name: "bool" if read is contains else read.__annotations__["return"] for name, read in reads.items()}
 
 
 @pytest.mark.parametrize("reader", [StoredEffect, HistoryEntry, StepEntry, SignalEntry])
@@ -103,6 +108,6 @@ def test_outside_the_stores_the_document_is_used_only_to_output_all_fields():
     paths = [path for path in package.rglob("*.py") if ".document" in path.read_text() and reads_document(path)]
     names = {path.relative_to(package).as_posix() for path in paths}
     users = {name for name in names if not {"store", "mongo", "schema", "memory"} & {*Path(name).parts}}
-    readers = {"engine/model/stored.py", "engine/model/stored_entries.py"}
+    readers = {"common/payload.py", "engine/model/stored.py", "engine/model/stored_entries.py"}
     outputs = {"cli/effects.py", "operations/dead_letters.py", "operations/listing.py", "operations/masking.py"}
     assert users - readers == outputs
