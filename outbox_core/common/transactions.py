@@ -5,10 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from contextlib import AbstractAsyncContextManager, AbstractContextManager
-
-    from outbox_core.common.checks import Checks
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
 
 
 class Transaction(Protocol):
@@ -34,22 +32,6 @@ def is_in_memory(transaction: Transaction) -> bool:
     return getattr(transaction.session, "in_memory", False) is True
 
 
-class CallersTransaction(Transaction, Protocol):
-    """A transaction that the caller started and will end."""
-
-    def has_ended(self) -> bool:
-        """Return whether it has committed or aborted. No I/O; any thread may call it."""
-
-    def on_end(self, *, committed: Callable[[], None] | None = None, failed: Callable[[], None] | None = None) -> None:
-        """Call `committed` after the commit, or `failed` after an abort or a commit that raised. Neither may raise."""
-
-    def note_staged(self, tenant_id: str, events: Sequence[Any]) -> None:
-        """Remember, until the transaction ends, the events that it has staged for a tenant. No I/O."""
-
-    def take_staged(self, tenant_id: str) -> Sequence[Any]:
-        """Return and forget those events."""
-
-
 class AsyncTransaction(Protocol):
     """An open transaction that the outbox has started on an application's asynchronous client."""
 
@@ -72,43 +54,6 @@ class OwnTransactions(Protocol):
 
         Exceptions that the store labels as contention become ContentionError, also from inside a bulk write's error or
         an ExceptionGroup. Others propagate unchanged. Raises TransientError if no transaction can be opened.
-        """
-
-
-class RelaySession(Protocol):
-    """The transactions of one relay from PostgreSQL. `lock_id` identifies the lock that it shares with other relays."""
-
-    def begin(self, lock_id: str) -> AbstractContextManager[Transaction]:
-        """Like `OwnTransactions.begin`, for one transaction at a time."""
-
-    def end_others(self, lock_id: str, within_s: float) -> None:
-        """Abort what the lock's earlier holders have left open. Raises TransientError without an answer in time."""
-
-
-class Transactions(OwnTransactions, Protocol):
-    """Open transactions on a majority snapshot, or join a caller's transaction."""
-
-    def relay_session(self) -> RelaySession:
-        """Return a new session for a relay. No I/O."""
-
-    def is_conflict(self, error: BaseException) -> bool:
-        """Return whether a body's error means only that its transaction must be repeated. No I/O."""
-
-    def begin_async(self, client: object, checks: Checks) -> AbstractAsyncContextManager[AsyncTransaction]:
-        """Like `begin`, on an application's client. `checks` reports the writes that lack the session.
-
-        Raises InvalidInputError if that is not an asynchronous client of this store's cluster.
-        """
-
-    def adopt(self, session: object) -> AbstractContextManager[CallersTransaction]:
-        """Join the open transaction of a caller's session. Leaving the block neither commits nor aborts it.
-
-        The caller commits, so `commit` raises InvariantError. A ContentionError or EventConflictError in the block
-        means that the transaction aborted; it propagates as a ContentionError that the session's retry logic
-        recognizes. Operations in the block are limited to OP_TIMEOUT.
-
-        Raises InvalidInputError if no transaction is open, its write concern is not majority, or the session belongs to
-        another store (in memory, only the test kit accepts sessions). May raise TransientError.
         """
 
 

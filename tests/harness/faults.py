@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.store.boards import MongoBoards, MongoCards
 from outbox_core.boards.store.observed import ObservedCards
-from outbox_core.common.transactions import Transactions
 from outbox_core.engine.limits.store.limiters_mongo import MongoLimiters
+from outbox_core.engine.mongo.relay_session import TransactionsWithRelays
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.store.store import Store, Tenant
 from outbox_core.errors import TransientError
@@ -59,7 +59,7 @@ PORTS: dict[str, type] = {
     "event_data": MongoEventData,
     "task_data": MongoTenantTasks,
     "tenant_data": MongoTenantData,
-    "transactions": Transactions,
+    "transactions": TransactionsWithRelays,
 }
 """The parts of a tenant's handle, by the names under which their calls are counted."""
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
-    from outbox_core.common.transactions import RelaySession, Transaction
+    from outbox_core.common.transactions import Transaction
 
 _RECORD = {"_id": "relay_sessions"}
 _RECORD_EVERY_S = 60.0
@@ -40,14 +40,15 @@ _log = logging.getLogger("outbox.relay")
 
 
 class TransactionsWithRelays(MongoTransactions):
-    """Implements `Transactions`."""
+    """The transactions of a store, including those of relays."""
 
-    def relay_session(self) -> RelaySession:
+    def relay_session(self) -> MongoRelaySession:
+        """Return a new session for a relay. No I/O."""
         return MongoRelaySession(self._database, self._begin_in)
 
 
 class MongoRelaySession:
-    """Implements `RelaySession`."""
+    """The transactions of one relay from PostgreSQL. `lock_id` identifies the lock that it shares with other relays."""
 
     def __init__(
         self,
@@ -64,6 +65,7 @@ class MongoRelaySession:
 
     @contextmanager
     def begin(self, lock_id: str) -> Iterator[Transaction]:
+        """Like `OwnTransactions.begin`, for one transaction at a time."""
         with translated():
             if self._session is None:
                 self._session = self._client.start_session(causal_consistency=False)
@@ -85,6 +87,7 @@ class MongoRelaySession:
         self._recorded_at = now
 
     def end_others(self, lock_id: str, within_s: float) -> None:
+        """Abort what the lock's earlier holders have left open. Raises TransientError without an answer in time."""
         with translated(), pymongo.timeout(within_s):
             of_lock = {"$filter": {"input": _SESSIONS, "cond": {"$eq": ["$$this.lock", {"$literal": lock_id}]}}}
             record = self._ticks.find_one(_RECORD, {"sessions": of_lock}) or {}

@@ -100,7 +100,10 @@ class MongoTransaction:
 
 
 class AdoptedTransaction:
-    """A CallersTransaction. `database` is on the caller's client, because a session works with no other."""
+    """A transaction that the caller started and will end.
+
+    `database` is on the caller's client, because a session works with no other.
+    """
 
     def __init__(self, database: Database[dict[str, Any]], session: ClientSession) -> None:
         self.database = database
@@ -108,10 +111,12 @@ class AdoptedTransaction:
         self._options = transaction_options(session)
 
     def has_ended(self) -> bool:
-        """New options mean that the session has begun its next transaction."""
+        """Return whether it has committed or aborted. No I/O; any thread may call it."""
+        # New options mean that the session has begun its next transaction.
         return not self.session.in_transaction or transaction_options(self.session) is not self._options
 
     def on_end(self, *, committed: Callable[[], None] | None = None, failed: Callable[[], None] | None = None) -> None:
+        """Call `committed` after the commit, or `failed` after an abort or a commit that raised. Neither may raise."""
         end = TransactionEnd.of(unwrapped(self.session))
         if committed is not None:
             end.committed.append(committed)
@@ -119,9 +124,11 @@ class AdoptedTransaction:
             end.failed.append(failed)
 
     def note_staged(self, tenant_id: str, events: Sequence[Any]) -> None:
+        """Remember, until the transaction ends, the events that it has staged for a tenant. No I/O."""
         TransactionEnd.of(unwrapped(self.session)).staged.setdefault(tenant_id, []).extend(events)
 
     def take_staged(self, tenant_id: str) -> Sequence[Any]:
+        """Return and forget those events."""
         return TransactionEnd.of(unwrapped(self.session)).staged.pop(tenant_id, [])
 
     def commit(self) -> None:
@@ -129,7 +136,10 @@ class AdoptedTransaction:
 
 
 class AsyncMongoTransaction:
-    """An AsyncTransaction. The outbox's commands in it run in a thread, as they do in any asynchronous session."""
+    """An open transaction that the outbox has started on an application's asynchronous client.
+
+    The outbox's commands in it run in a thread, as they do in any asynchronous session.
+    """
 
     def __init__(self, transactions: MongoTransactions, session: AsyncClientSession, limits: Limits) -> None:
         self.session = session
@@ -144,6 +154,11 @@ class AsyncMongoTransaction:
         await in_thread(adopt, self.session)
 
     async def commit(self, last_write: Callable[[Transaction], None], *, committed: Callable[[], None]) -> None:
+        """In a thread, call `last_write`, commit, and call `committed`. Raises as `Transaction.commit` does.
+
+        A cancellation waits for all three. If one has failed, its error is the cause of the CancelledError.
+        """
+
         def write_and_commit(session: Any) -> None:  # noqa: ANN401 - a blocking view of the session
             _require_open(session)
             with self._transactions.adopt(session) as adopted:
@@ -164,7 +179,7 @@ class AsyncMongoTransaction:
 
 
 class MongoTransactions:
-    """The Transactions of a MongoDB database."""
+    """Open transactions on a majority snapshot, or join a caller's transaction."""
 
     def __init__(self, database: Database[dict[str, Any]], limits: Limits, callers: CallersSessions) -> None:
         self._database = database
@@ -194,10 +209,15 @@ class MongoTransactions:
                     session.abort_transaction()
 
     def is_conflict(self, error: BaseException) -> bool:
+        """Return whether a body's error means only that its transaction must be repeated. No I/O."""
         return conflict_in(error) is not None
 
     @asynccontextmanager
     async def begin_async(self, client: object, checks: Checks) -> AsyncIterator[AsyncMongoTransaction]:
+        """Like `begin`, on an application's client. `checks` reports the writes that lack the session.
+
+        Raises InvalidInputError if that is not an asynchronous client of this store's cluster.
+        """
         if not isinstance(client, pymongo.AsyncMongoClient):
             raise InvalidInputError(
                 f"client: expected a pymongo AsyncMongoClient, not a {type(client).__name__}; "
@@ -222,6 +242,15 @@ class MongoTransactions:
 
     @contextmanager
     def adopt(self, session: object) -> Iterator[AdoptedTransaction]:
+        """Join the open transaction of a caller's session. Leaving the block neither commits nor aborts it.
+
+        The caller commits, so `commit` raises InvariantError. A ContentionError or EventConflictError in the block
+        means that the transaction aborted; it propagates as a ContentionError that the session's retry logic
+        recognizes. Operations in the block are limited to OP_TIMEOUT.
+
+        Raises InvalidInputError if no transaction is open, its write concern is not majority, or the session belongs to
+        another store (in memory, only the test kit accepts sessions). May raise TransientError.
+        """
         refuse_replayed_write()
         # The caller's client may have no timeout.
         with pymongo.timeout(allowed_wait(self._limits.op_timeout.total_seconds())):

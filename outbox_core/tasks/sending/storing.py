@@ -31,8 +31,8 @@ from outbox_core.tasks.sending.watches import note_written
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.common.transactions import CallersTransaction
     from outbox_core.engine.model.effect import Enqueued, NewTask
+    from outbox_core.engine.mongo.transactions import AdoptedTransaction
     from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.store import Store
     from outbox_core.tasks.runtime import TaskRuntime
@@ -91,7 +91,7 @@ def _resolve(
     return partial(confirm_results, store, runtime, expecting, results) if expecting else None
 
 
-def _after_commit(transaction: CallersTransaction, callback: Callable[[], None]) -> None:
+def _after_commit(transaction: AdoptedTransaction, callback: Callable[[], None]) -> None:
     transaction.on_end(committed=callback)
 
 

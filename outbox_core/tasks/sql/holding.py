@@ -14,7 +14,8 @@ from outbox_core.errors import TransientError, UnreachableError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.common.transactions import RelaySession, Transaction
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.mongo.relay_session import MongoRelaySession
     from outbox_core.tasks.sql.rows import TakenRows
 
 CHECK_GAP_S = 0.5
@@ -34,7 +35,7 @@ class Hold:
     As `OwnTransactions`, it opens that thread's transactions. None begins or commits after the lock was given up.
     """
 
-    def __init__(self, session: RelaySession) -> None:
+    def __init__(self, session: MongoRelaySession) -> None:
         self._session = session
         self._lock_id = ""
         self._is_lost = False
