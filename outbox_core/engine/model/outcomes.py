@@ -6,9 +6,10 @@ Each effect has a limited number of attempts. Failures and crashes use them, but
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from enum import StrEnum
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
 from outbox_core.common.ids import encodable
@@ -225,14 +226,10 @@ Outcome = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TransitionValues:
-    """The values that a state transition writes. `by`, `why` and `operation` come from an operator's request."""
+@dataclass(frozen=True, kw_only=True)
+class _OutcomeValues:
+    """The values that a `Settlement` passes unchanged to its state transition."""
 
-    claim_id: str = ""
-    worker: str = ""
-    duration: timedelta = timedelta(0)
-    """The lease or the delay, for an edge whose `not_before` needs one."""
     outcome: str = ""
     error: str = ""
     error_class: str = ""
@@ -243,13 +240,6 @@ class TransitionValues:
     log: str = ""
     result: str = ""
     message: str = ""
-    by: str = ""
-    why: str = ""
-    operation: str = ""
-    from_start: bool = False
-    accept_changes: bool = False
-    stopped_workers: tuple[str, ...] = ()
-    """The workers that were asked to stop. Reclaiming their effects uses no attempt."""
     failed_steps: FailedSteps | None = None
     path: PathChange | None = None
     replaced_by: tuple[str, ...] = ()
@@ -259,10 +249,31 @@ class TransitionValues:
     calls_ordinary: bool = False
     has_output: bool = False
     interrupted: bool = False
-    unstarted: bool = False
-    """Whether the claim is known to have started no run."""
     batch_limit: int = 0
     keep: timedelta | None = None
+
+
+_OUTCOME_FIELDS = [field.name for field in fields(_OutcomeValues)]
+_read_outcome_fields = attrgetter(*_OUTCOME_FIELDS)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TransitionValues(_OutcomeValues):
+    """The values that a state transition writes. `by`, `why` and `operation` come from an operator's request."""
+
+    claim_id: str = ""
+    worker: str = ""
+    duration: timedelta = timedelta(0)
+    """The lease or the delay, for an edge whose `not_before` needs one."""
+    by: str = ""
+    why: str = ""
+    operation: str = ""
+    from_start: bool = False
+    accept_changes: bool = False
+    stopped_workers: tuple[str, ...] = ()
+    """The workers that were asked to stop. Reclaiming their effects uses no attempt."""
+    unstarted: bool = False
+    """Whether the claim is known to have started no run."""
     is_refusal: bool = False
     """Whether it counts in `Effect.refusals`."""
 
@@ -275,37 +286,16 @@ class RunPeriod(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Settlement:
+class Settlement(_OutcomeValues):
     """The state transition and the values to write for one outcome.
 
     Settlements that differ only in `ran` are written together.
     """
 
     edge: Edge
-    outcome: str = ""
-    error: str = ""
-    error_class: str = ""
-    error_at: str = ""
-    error_step: str = ""
-    done_after: DoneAfter | None = None
-    traceback: str = ""
-    log: str = ""
-    result: str = ""
-    message: str = ""
     ran: RunPeriod | None = None
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
-    failed_steps: FailedSteps | None = None
-    path: PathChange | None = None
-    replaced_by: tuple[str, ...] = ()
-    wait: Wait | None = None
-    retry: NewTask | None = None
-    placement: Placement | None = None
-    calls_ordinary: bool = False
-    has_output: bool = False
-    interrupted: bool = False
-    batch_limit: int = 0
-    keep: timedelta | None = None
     is_of_task: bool = False
     """See `Failed.is_of_task`."""
 
@@ -321,31 +311,9 @@ class Settlement:
 
     def transition_values(self) -> TransitionValues:
         """Return the values to write to the effect."""
-        return TransitionValues(
-            duration=self.delay,
-            outcome=self.outcome,
-            error=self.error,
-            error_class=self.error_class,
-            error_at=self.error_at,
-            error_step=self.error_step,
-            done_after=self.done_after,
-            traceback=self.traceback,
-            log=self.log,
-            result=self.result,
-            message=self.message,
-            failed_steps=self.failed_steps,
-            path=self.path,
-            replaced_by=self.replaced_by,
-            wait=self.wait,
-            retry=self.retry,
-            placement=self.placement,
-            calls_ordinary=self.calls_ordinary,
-            has_output=self.has_output,
-            interrupted=self.interrupted,
-            batch_limit=self.batch_limit,
-            keep=self.keep,
-            is_refusal=self.edge is states.RETRY_LATER and self.run is not None,
-        )
+        values = dict(zip(_OUTCOME_FIELDS, _read_outcome_fields(self), strict=True))
+        is_refusal = self.edge is states.RETRY_LATER and self.run is not None
+        return TransitionValues(duration=self.delay, is_refusal=is_refusal, **values)
 
 
 def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
