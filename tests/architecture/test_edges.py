@@ -287,7 +287,6 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list(twin) -> None:
         "cache_bytes",  # A setting of the server.
         "tick_due",  # The ticks belong to no tenant.
         "undrained_tenants",  # Tenants' names alone.
-        "due_tenants",  # As above.
         "tenants",  # As above.
         "unfinished_tenants",  # As above.
         "tenants_to_unblock",  # As above.

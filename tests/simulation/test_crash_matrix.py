@@ -42,7 +42,6 @@ ALWAYS_ON_MONGO = {"a caller's session", "delete a card", "park"}
 FOR_PEOPLE = "for people: nothing is decided by it"
 NOT_STRUCK = {
     "maintenance.cache_bytes": "a read before any write of a very wide chord",
-    "maintenance.due_tenants": "only the in-process outbox reads it",
     "transactions.is_conflict": "it sends no command",
     "transactions.relay_session": "it sends no command, and only the relay uses it, which needs PostgreSQL",
     "transactions.begin_async": "it needs an async client; tests on real workers are killed around its commit",

@@ -258,7 +258,7 @@ class Lockstep(TwoStores):
         self.both(
             lambda one: [row["_id"] for row in one.store.tenant(tenant).part(MongoAdministeredEffects).list(limit=3)]
         )
-        self.both(lambda one: list(one.store.maintenance.due_tenants()))
+        self.both(lambda one: sorted(one.store.maintenance.due_queues(with_default=True).get("", ())))
         self.both(lambda one: list(one.store.part(MongoUndrained).undrained_tenants("", 5)))
         self.both(lambda one: one.store.part(MongoUndrained).lagging_tenants("", 5))
 

@@ -87,29 +87,6 @@ class MongoMaintenance:
             result = self._tolerant("ticks").update_one({"_id": name}, update, upsert=True)
         return result.modified_count == 1 or result.upserted_id is not None
 
-    def due_tenants(self) -> Sequence[str]:
-        """Return tenants with a live effect that is due or can never become due, longest due first."""
-        if self._now_if_any_due() is None:
-            return []
-        due: dict[str, float] = {}
-        for order, asked in ((1, {"$lte": ["$due", NOW]}), (-1, {"$gt": ["$due", LAST_DATE]})):
-            # Scan one state at a time, with the tenant predicate, so that the scan reads one key per tenant: the first
-            # for due effects, the last for out-of-range due times.
-            scan: list[dict[str, Any]] = [
-                {"$sort": dict.fromkeys(("tenant_id", "state", "not_before"), order)},
-                {"$group": {"_id": "$tenant_id", "due": {"$first": "$not_before"}}},
-                {"$match": {"$expr": asked}},
-            ]
-            pending, claimed = ([{"$match": {"tenant_id": {"$gt": ""}, "state": one.value}}, *scan] for one in LIVE)
-            pipeline = [*pending, {"$unionWith": {"coll": "trigger_effects", "pipeline": claimed}}]
-            with translated():
-                for found in self._tolerant("trigger_effects").aggregate(pipeline):
-                    tenant = found["_id"]
-                    place = _due_order(found.get("due"))
-                    if is_id(tenant):
-                        due[tenant] = min(place, due.get(tenant, place))
-        return sorted(due, key=lambda tenant: (due[tenant], tenant))
-
     def _now_if_any_due(self) -> datetime | None:
         """Return the server time, or None if no effect is due or malformed. Reads a few keys for each queue."""
         live = {"state": {"$in": [state.value for state in LIVE]}}
@@ -267,8 +244,3 @@ class MongoMaintenance:
             in_page["$lte"] = with_events[limit - 1]
         tenants |= self._with_effects(State, in_page)
         return sorted(filter(is_id, tenants))[:limit]
-
-
-def _due_order(due: Any) -> float:  # noqa: ANN401 - any stored value
-    """Sort invalid due times first, so that the next claim dead-letters those effects."""
-    return due.timestamp() if hasattr(due, "timestamp") else float("-inf")

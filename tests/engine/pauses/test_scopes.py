@@ -280,4 +280,4 @@ def test_many_paused_effects_hide_no_other(mongo_harness: MongoHarness, count: i
     run_whole(mongo_harness.acme, runs.runtime)
     assert runs.events == ["a"]
     assert states(mongo_harness)["paused"] == count + 1
-    assert mongo_harness.store.maintenance.due_tenants() == []
+    assert mongo_harness.store.maintenance.due_queues(with_default=True) == {}

@@ -100,7 +100,7 @@ def test_delayed_effects_of_many_tenants_and_queues_are_polled_and_swept_without
     mongo_harness.database["trigger_effects"].insert_many(rows)
     polled = cheaply(mongo_harness, lambda: finder.polling.poll(queues, HORIZON, HORIZON))
     assert (polled.waiting, polled.cut_at) == ([], None)
-    assert cheaply(mongo_harness, mongo_harness.store.maintenance.due_tenants) == []
+    assert cheaply(mongo_harness, lambda: mongo_harness.store.maintenance.due_queues(with_default=True)) == {}
 
 
 def test_a_damaged_due_time_does_not_stop_a_poll(mongo_harness):

@@ -164,7 +164,6 @@ READS = frozenset(
         "maintenance.now",
         "maintenance.cache_bytes",
         "maintenance.undrained_tenants",
-        "maintenance.due_tenants",
         "maintenance.lagging_tenants",
         "maintenance.pending_schema",
     }

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 INTERVAL = timedelta(seconds=5)
 
 
+def due_tenants(harness: Harness) -> list[str]:
+    return sorted(harness.store.maintenance.due_queues(with_default=True).get("", ()))
+
+
 @pytest.mark.promise("C06", "E31")
 def test_the_server_time_does_not_depend_on_the_local_clock(harness: Harness) -> None:
     before = harness.now()
@@ -70,18 +74,18 @@ def test_undrained_tenants_are_reported_in_pages_of_ascending_ids(harness: Harne
 
 
 @pytest.mark.promise("E16")
-def test_due_tenants_are_those_with_a_due_effect_longest_due_first(harness: Harness) -> None:
+def test_due_tenants_are_those_with_a_due_effect(harness: Harness) -> None:
     lease = timedelta(seconds=60)
     for tenant_id in ("b", "a", "c", "d"):
         materialize(harness.store.tenant(tenant_id), 1, now=harness.now())
         harness.advance(timedelta(seconds=1))
     claim(harness.store.tenant("a"), 1, lease)
     harness.store.tenant("e").effects.claim_due(1, worker="w", lease=lease)
-    assert harness.store.maintenance.due_tenants() == ["b", "c", "d"]
+    assert due_tenants(harness) == ["b", "c", "d"]
     harness.advance(timedelta(seconds=61))
-    assert harness.store.maintenance.due_tenants() == ["b", "c", "d", "a"]
+    assert due_tenants(harness) == ["a", "b", "c", "d"]
     materialize(harness.store.tenant("f"), 1, now=harness.now() + timedelta(hours=1))
-    assert "f" not in harness.store.maintenance.due_tenants()
+    assert "f" not in due_tenants(harness)
 
 
 @pytest.mark.promise("E45")
@@ -89,9 +93,9 @@ def test_due_tenants_are_those_with_a_due_effect_longest_due_first(harness: Harn
 def test_a_tenant_whose_only_effect_could_never_be_due_is_swept(harness: Harness, time: object) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     harness.change("trigger_effects", effect_id, not_before=time)
-    assert harness.store.maintenance.due_tenants() == ["acme"]
+    assert due_tenants(harness) == ["acme"]
     assert claim(harness.acme, 10, INTERVAL).dead_lettered == 1
-    assert harness.store.maintenance.due_tenants() == []
+    assert due_tenants(harness) == []
 
 
 @pytest.mark.promise("E16")

@@ -207,7 +207,7 @@ def test_documents_of_no_tenant_end_no_tick_of_the_others(mongo_harness: MongoHa
     put_no_text(mongo_harness, "trigger_effects", row)
     undrained = mongo_harness.store.part(MongoUndrained)
     assert undrained.undrained_tenants("", 10) == [OTHER]
-    assert mongo_harness.store.maintenance.due_tenants() == [OTHER]
+    assert mongo_harness.store.maintenance.due_queues(with_default=True) == {"": [OTHER]}
     assert undrained.lagging_tenants("", 10) == ([], "")
 
 

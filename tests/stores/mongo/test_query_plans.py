@@ -127,19 +127,6 @@ def test_effects_that_are_never_due_are_found_without_reading_the_others(mongo_h
     assert explained["executionStats"]["totalDocsExamined"] <= 2
 
 
-@pytest.mark.promise("E16")
-def test_finding_due_tenants_walks_over_tenants_and_not_over_effects(mongo_harness: MongoHarness) -> None:
-    crowd(mongo_harness, 3_000)
-    for number in range(50):
-        materialize(mongo_harness.store.tenant(f"t{number}"), 3, now=mongo_harness.now())
-    found: list[dict[str, Any]] = []
-    with profiled(mongo_harness.database, found):
-        assert len(mongo_harness.store.maintenance.due_tenants()) == 51
-    assert [op["op"] for op in found] == ["query", "command", "command"]
-    assert all("DISTINCT_SCAN" in op["planSummary"] for op in found[1:])
-    assert sum(op["keysExamined"] for op in found) <= 4 * 2 * 51
-
-
 def test_no_use_case_reads_a_whole_collection(mongo_harness: MongoHarness) -> None:
     """The server refuses every plan that would."""
     admin = mongo_harness.database.client.admin
@@ -182,10 +169,10 @@ def test_an_effect_that_is_due_after_the_last_year_is_swept_and_is_dead_lettered
     (effect_id,) = materialize(mongo_harness.acme, 1, now=mongo_harness.now())
     mongo_harness.change("trigger_effects", effect_id, not_before=DatetimeMS(900_000_000_000_000))
     assert mongo_harness.acme.part(MongoAdministeredEffects).next_due() is None
-    assert mongo_harness.store.maintenance.due_tenants() == [ACME]
+    assert mongo_harness.store.maintenance.due_queues(with_default=True) == {"": [ACME]}
     run_whole(mongo_harness.acme, mongo_harness.runtime())
     assert mongo_harness.row(effect_id)["state"] == "failed"
-    assert mongo_harness.store.maintenance.due_tenants() == []
+    assert mongo_harness.store.maintenance.due_queues(with_default=True) == {}
 
 
 def test_a_shared_read_does_not_scan_a_tenants_history(mongo_harness):
