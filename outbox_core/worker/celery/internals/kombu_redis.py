@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from celery.worker.consumer import Control
 from kombu.transport import virtual
@@ -13,31 +13,15 @@ from outbox_core.worker.celery.internals.redis_py import GuardedSocket
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from outbox_core.worker.celery.silence import BrokerSilence
     from outbox_core.worker.celery.unacked import UnackedWrites
 
 _REDIS_TIMEOUT_S = 3
 
 
-class Silence(Protocol):
-    """Decides which calls to Redis are made. `BrokerSilence` describes the members."""
-
-    is_silent: bool
-    count: int
-
-    def must_not_wait(self) -> bool:
-        """Return whether this thread must leave the broker alone."""
-
-    def watch(self, call: Callable[[], Any], ping: Callable[[], object]) -> Any:
-        """Make a call, and notice if it times out."""
-
-    def call_or_skip(self, call: Callable[..., object], *args: Any, **options: Any) -> bool:
-        """Make a call unless the broker is silent."""
-
-    def unacked_writes(self) -> UnackedWrites:
-        """Return a new channel's writes to the record of unacknowledged messages."""
-
-
-def guard_redis_connection(connection: Any, silence_of: Callable[[], Silence], before_poll: Callable[[], None]) -> None:
+def guard_redis_connection(
+    connection: Any, silence_of: Callable[[], BrokerSilence], before_poll: Callable[[], None]
+) -> None:
     """Give an unopened connection to Redis default timeouts, and make its calls through its server's silence.
 
     Publishing is not retried on it, because Celery retries heartbeats and replies without a limit, in the event loop.
@@ -62,7 +46,7 @@ def _reply(node: Any, data: Any, exchange: str, routing_key: str, ticket: str, *
 
 
 def _guarded_transport(
-    create: Callable[[], Any], silence_of: Callable[[], Silence], before_poll: Callable[[], None]
+    create: Callable[[], Any], silence_of: Callable[[], BrokerSilence], before_poll: Callable[[], None]
 ) -> Any:
     transport = create()
     silence = silence_of()
@@ -86,7 +70,7 @@ def _call_after(first: Callable[[], None], call: Callable[..., Any], *args: Any,
 class _PolledChannels(set[Any]):
     """Kombu's poller asks these for messages and runs its timers on them. It sees none during a silence."""
 
-    def __init__(self, silence: Silence) -> None:
+    def __init__(self, silence: BrokerSilence) -> None:
         super().__init__()
         self._silence = silence
 
@@ -122,7 +106,7 @@ class _GuardedQoS:
 class _GuardedChannel:
     """Mixed into kombu's Redis channel."""
 
-    silence: Silence
+    silence: BrokerSilence
     connection: Any
     connection_errors: Sequence[type[Exception]]
     _last_pool: Any
