@@ -13,7 +13,7 @@ from bson.decimal128 import Decimal128
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
-from outbox_core.engine.mongo.client import CODEC
+from outbox_core.engine.mongo.client import CODEC, TOLERANT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 _LENIENT = CodecOptions[dict[str, Any]](
     document_class=dict, datetime_conversion=DatetimeConversion.DATETIME_MS, unicode_decode_error_handler="replace"
 )
-_READABLE = CODEC.with_options(unicode_decode_error_handler="replace")
 _RAW = CodecOptions(document_class=RawBSONDocument)
 
 
@@ -69,7 +68,7 @@ def readable(document: RawBSONDocument) -> dict[str, Any]:
         return decode(document)
     except ValueError:
         with suppress(BSONError, OverflowError):
-            return bson.decode(document.raw, _READABLE)
+            return bson.decode(document.raw, TOLERANT)
         return {}
 
 

@@ -115,11 +115,6 @@ class HeldJobs:
         return len(self._waiting) + len(self._running)
 
     @property
-    def unwritten(self) -> int:
-        """The number of outcomes that are not stored yet."""
-        return len(self.outcomes)
-
-    @property
     def has_unreleased(self) -> bool:
         """Whether `release` has anything to do."""
         return bool(self.releases or self._unused)

@@ -136,7 +136,9 @@ class OutcomeWriter:
             if one.job.effect.effect_id in settled.owned:
                 self._note_settled(one)
             elif one.job.effect.effect_id not in settled.with_undo:
-                self._note_fenced_out(one)
+                one.written = True
+                one.follow_ons = ()
+                self.note_lost(one.job)
         return [one for one in finished if one.job.effect.effect_id in settled.with_undo]
 
     def _write_in_transaction(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
@@ -224,11 +226,6 @@ class OutcomeWriter:
         if one.settlement.edge.target is State.FAILED:
             ending = "was dead-lettered" if one.job.effect.call is None else "has failed, and is kept for a retry"
             _warn(one.job, f"{ending}: {one.settlement.error}")
-
-    def _note_fenced_out(self, one: Finished) -> None:
-        one.written = True
-        one.follow_ons = ()
-        self.note_lost(one.job)
 
     def note_lost(self, job: Job) -> None:
         """Count and log a job whose claim was lost."""

@@ -172,10 +172,8 @@ class EffectCollections:
 
     def _in(self, transaction: Transaction | None, collection: str) -> Collection[dict[str, Any]]:
         """Return a collection of the transaction's database or, without a transaction, of the store's database."""
-        documents: Collection[dict[str, Any]] = (self._database if transaction is None else transaction.database)[
-            collection
-        ]
-        return documents
+        database: Database[dict[str, Any]] = self._database if transaction is None else transaction.database
+        return database[collection]
 
     def _task(self, task_id: str) -> dict[str, Any]:
         """Return the filter for the tenant's task with this id."""

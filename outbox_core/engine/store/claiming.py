@@ -94,7 +94,7 @@ def _split_at_tie(chosen: Sequence[Any], candidates: Sequence[Mapping[str, Any]]
 class Claiming(EffectCollections):
     """The methods that claim and release effects."""
 
-    def claim_due(  # noqa: PLR0913 - as in the protocol
+    def claim_due(  # noqa: PLR0913 - keyword options
         self,
         limit: int,
         *,

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any
 from bson import ObjectId
 
 from outbox_core.engine.model.leases import MAX_OVERDUE
+from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.store.leases_codec import LEASE_FIELDS, decode_leases, ends_update, overdue_filter
-from outbox_core.engine.store.transitions_codec import NOW
+from outbox_core.engine.store.leases_codec import ENDS, decode_leases
+from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
 from outbox_core.engine.store.workers_codec import WORKERS
 
 if TYPE_CHECKING:
@@ -38,9 +39,15 @@ class MongoLeases:
 
         It is one command, which reads no other effects. It sees renewals that are not on a majority yet.
         """
-        fields = {**dict.fromkeys(LEASE_FIELDS, 1), "now": NOW}
+        horizon = {"$add": [NOW, int(within.total_seconds() * 1000)]}
+        query = {
+            "state": State.CLAIMED.value,
+            "not_before": {"$gte": FIRST_DATE},
+            "$expr": {"$lte": ["$not_before", horizon]},
+        }
+        fields = {"tenant_id": 1, "claim_id": 1, "claimed_by": 1, "not_before": 1, "now": NOW}
         with translated():
-            found = self._effects.find(overdue_filter(within), fields).hint("due")
+            found = self._effects.find(query, fields).hint("due")
             return decode_leases(found.limit(MAX_OVERDUE).batch_size(MAX_OVERDUE + 1))
 
     def check_writes(self) -> None:
@@ -54,5 +61,7 @@ class MongoLeases:
         A worker that has lost its connection looks the same as one that the effect has killed. Each effect is therefore
         spared at most MAX_EFFECT_ATTEMPTS times.
         """
+        # With `seen_at`, the document expires even if the worker never reports.
+        update = [{"$set": {ENDS: ends.value, "seen_at": {"$ifNull": ["$seen_at", NOW]}}}]
         with translated():
-            self._database[WORKERS].update_one({"_id": worker}, ends_update(ends), upsert=True)
+            self._database[WORKERS].update_one({"_id": worker}, update, upsert=True)

@@ -29,7 +29,7 @@ from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.protocols import Marked, Settled
-from outbox_core.engine.store.runs_codec import run_document, run_fields, run_filter
+from outbox_core.engine.store.runs_codec import run_document, run_fields
 from outbox_core.engine.store.transitions_codec import claims_filter, edge_filter, edge_update
 from outbox_core.errors import ClaimLostError, TransientError
 
@@ -142,7 +142,8 @@ class OutcomeWrites(EffectCollections):
             for effect in claim.effects:
                 settlement = settlements.get(effect.effect_id)
                 if settlement is not None and settlement.run is not None:
-                    yield self._tenant_of(effect), effect, claim, settlement.run
+                    tenant_id = effect.tenant_id if effect.tenant_id in self._others else self._tenant
+                    yield tenant_id, effect, claim, settlement.run
 
     def _write_runs(self, claims: Claims) -> None:
         """Write the run records of the settlements, except where a newer claim has written one."""
@@ -157,9 +158,6 @@ class OutcomeWrites(EffectCollections):
             upserts += [inserts[rejection.index] for rejection in insert_all(self._runs, documents)]
         # A duplicate key means that a newer claim wrote the record, so this write is fenced out.
         write_unless_duplicate(self._runs, [_run_update(*one) for one in upserts])
-
-    def _tenant_of(self, effect: Effect) -> str:
-        return effect.tenant_id if effect.tenant_id in self._others else self._tenant
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         """Mark the effect's labels as consumed, in the transaction that removes them.
@@ -240,4 +238,6 @@ def _periods(settlements: Mapping[str, Settlement]) -> dict[str, RunPeriod]:
 
 def _run_update(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> UpdateOne:
     """Build an upsert that fails with a duplicate key error if a newer claim has written the run record."""
-    return UpdateOne(run_filter(tenant_id, effect, claim), {"$set": run_fields(effect, claim, run)}, upsert=True)
+    not_newer = [{"claims": {"$lt": effect.claims}}, {"claims": effect.claims, "claim_id": claim.claim_id}]
+    query = {"_id": effect.effect_id, "tenant_id": tenant_id, "$or": not_newer}
+    return UpdateOne(query, {"$set": run_fields(effect, claim, run)}, upsert=True)

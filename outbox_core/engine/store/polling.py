@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from bson.regex import Regex
 
 from outbox_core.common.ids import is_id
-from outbox_core.common.payload import stored_text
+from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.limits.store.limiters_codec import LIMITERS, version_stages
 from outbox_core.engine.limits.store.lines_mongo import FIRST_LINES, decode_wake_times
@@ -117,7 +117,9 @@ class Polling:
         now = estimated_now(self._database)
         pipeline = _poll_stages(queues, now, horizon, patience, app, limits)
         if self.checks_sweep:
-            pipeline += [_any_effect(query, source="sweep") for query in (deadline_passed(now), *UNDO_MISSED)]
+            for query in (deadline_passed(now), *UNDO_MISSED):
+                any_effect: Stages = [{"$match": query}, {"$limit": 1}, {"$project": {"_id": 1}}]
+                pipeline.append(_union(_EFFECTS, any_effect, source="sweep"))
         with_peers = time.monotonic() >= self._denied_until
         try:
             found = self._read([*pipeline, _peers(now)] if with_peers else pipeline)
@@ -140,8 +142,8 @@ class Polling:
             peers=[decode_peer(one) for one in found[WORKERS]],
             undrained=_neglected(found["event_sequences"]),
             blocked=_neglected(found["blocked"]),
-            ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if _has_time(one)},
-            schedules=[_due_schedule(one) for one in found[SCHEDULES] if isinstance(one.get("fire_at"), datetime)],
+            ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if stored_time(one, "next_at")},
+            schedules=[_due_schedule(one) for one in found[SCHEDULES] if stored_time(one, "fire_at")],
             searched=[Waiting(queue, tenant_id, now, -math.inf) for queue, tenant_id in searched if is_id(tenant_id)],
             joining_batches=_waiting([{**one, **one["_id"]} for one in found["batches"]]),
             lines=[_first_line(queue, at, now) for queue, at in decode_wake_times(found["lines"]).items()],
@@ -348,11 +350,6 @@ def _union(collection: str, stages: Stages, source: str = "") -> dict[str, Any]:
     return {"$unionWith": {"coll": collection, "pipeline": marked}}
 
 
-def _any_effect(query: Mapping[str, Any], source: str) -> dict[str, Any]:
-    """Return a stage that appends the id of one matching effect, if there is any."""
-    return _union(_EFFECTS, [{"$match": query}, {"$limit": 1}, {"$project": {"_id": 1}}], source)
-
-
 def _waiting(sample: Sequence[Mapping[str, Any]]) -> list[Waiting]:
     return [
         Waiting(stored_text(one, "queue"), one["tenant_id"], one["not_before"], _delay_s(one))
@@ -373,7 +370,3 @@ def _cut_at(sample: Sequence[Mapping[str, Any]]) -> str | None:
 
 def _neglected(tenants: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
     return {one["_id"]: one["neglected"] for one in tenants if is_id(one["_id"])}
-
-
-def _has_time(tick: Mapping[str, Any]) -> bool:
-    return isinstance(tick.get("next_at"), datetime)

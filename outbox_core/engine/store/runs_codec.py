@@ -42,12 +42,3 @@ def run_fields(effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
         "result_dropped": not result_fits,
         "error": run.error,
     }
-
-
-def run_filter(tenant_id: str, effect: Effect, claim: Claim) -> dict[str, Any]:
-    """Return a filter that matches an effect's run record unless a newer claim wrote it."""
-    return {
-        "_id": effect.effect_id,
-        "tenant_id": tenant_id,
-        "$or": [{"claims": {"$lt": effect.claims}}, {"claims": effect.claims, "claim_id": claim.claim_id}],
-    }

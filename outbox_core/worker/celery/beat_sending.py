@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from functools import partial
+from operator import call
 from typing import TYPE_CHECKING, Any
 
 from celery.beat import SchedulingError
@@ -43,7 +44,7 @@ class BeatSending:
     def start(self, scheduler: Any) -> None:
         """Replace the scheduler's producer, which connects before any entry is sent."""
         scheduler.producer = BoundedProducer(self._broker, verify=True)
-        wrap_sending(scheduler, lambda original, *args, **options: original(*args, **options), self._apply_async)
+        wrap_sending(scheduler, call, self._apply_async)
 
     def _apply_async(
         self,

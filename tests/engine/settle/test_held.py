@@ -172,10 +172,10 @@ def test_outcomes_are_kept_through_an_outage_that_outlasts_the_lease(harness, wh
     for _ in range(4):
         with pytest.raises(TransientError):
             worker.held.write_outcomes()
-        assert worker.held.unwritten == 2
+        assert len(worker.held.outcomes) == 2
         harness.advance(LEASE)
     worker.held.write_outcomes()
-    assert (worker.held.unwritten, worker.held.writer.settled, worker.held.writer.fenced_out) == (0, 2, 0)
+    assert (len(worker.held.outcomes), worker.held.writer.settled, worker.held.writer.fenced_out) == (0, 2, 0)
     assert worker.rows("state", "claims", "attempts") == [("done", 1, 0)] * 2
 
 

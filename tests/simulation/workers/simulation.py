@@ -122,7 +122,7 @@ class Simulation:
             all(client.dead for client in self._clients)
             and all(row["state"] in {"done", "failed"} for row in self.rows())
             and not any(counter.get("undrained") for counter in self.storage.documents("event_sequences").values())
-            and not any(one.unfinished or one.unwritten for one in held)
+            and not any(one.unfinished or one.outcomes for one in held)
         )
 
     def violations(self):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
-from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.common.payload import stored_count, stored_text, stored_time
 from outbox_core.engine.keys.named import AWAITS_RELAY, CALLED_AT, NAMED, OlderCalls
 from outbox_core.engine.keys.store.named_codec import LACKS_KEYS, NAMED_POSITION, keys_update
 from outbox_core.engine.keys.store.staged_codec import first_batch
@@ -128,7 +128,7 @@ class NamedCalls(EffectCollections):
         writes: list[UpdateOne | UpdateMany] = []
         position = 0
         for call in blocked:
-            called = in_ms(_time(call, CALLED_AT)) * 1000
+            called = in_ms(stored_time(call, CALLED_AT) or EPOCH) * 1000
             if 0 < called <= last:
                 # It goes ahead of the calls of its millisecond. Relayed calls keep their order, whatever their times.
                 position = min(max(called - 1000, position + 1), stored_count(call, "position"))
@@ -175,12 +175,6 @@ class NamedCalls(EffectCollections):
         }
 
 
-def _time(call: Mapping[str, Any], field: str) -> datetime:
-    """Return a stored time, or EPOCH if it is missing or damaged."""
-    value = call.get(field)
-    return value if isinstance(value, datetime) else EPOCH
-
-
 def _called(task: Mapping[str, Any]) -> datetime:
     """Return the time of the call whose arguments a debounced task has."""
-    return _time(task, CALLED_AT if CALLED_AT in task else "created_at")
+    return stored_time(task, CALLED_AT if CALLED_AT in task else "created_at") or EPOCH

@@ -240,9 +240,6 @@ class ClaimAttempt:
         waiting_ids = list(filter(self._may_have_more, self._tenant_ids))
         self._waits += waits_of(reading, waiting_ids, staying, parking.wake_times, filling_s)
 
-    def _claim_again_in(self, seconds: float, tenant_ids: Sequence[str]) -> None:
-        self._waits += [Wait(self._rules.planned_queue, tenant_id, seconds) for tenant_id in tenant_ids]
-
     def _try(self, write: Callable[[], None], purpose: str) -> None:
         """Make a write that the next claim repeats if it fails. The claimed effects must still reach their worker."""
         failing_since = self._backlog.failing_since
@@ -284,7 +281,9 @@ class ClaimAttempt:
         if is_bulk:
             pacing.note(began_at, clock.monotonic(), is_busy=self._backlog.is_busy(began_at))
         if has_more:
-            self._claim_again_in(max(_SOONEST_S, pacing.wait_s(clock.monotonic())), self._open_ids or self._closed_ids)
+            wait_s = max(_SOONEST_S, pacing.wait_s(clock.monotonic()))
+            tenant_ids = self._open_ids or self._closed_ids
+            self._waits += [Wait(self._rules.planned_queue, tenant_id, wait_s) for tenant_id in tenant_ids]
         has_unparked = parking.unpark_obstacles(paused)
         self._has_hidden_calls |= has_unparked or parking.has_uncovered_calls
 
