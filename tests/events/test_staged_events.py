@@ -4,6 +4,7 @@ import itertools
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -124,15 +125,18 @@ def test_a_damaged_event_becomes_a_task_and_the_others_go_on(harness):
     assert (harness.row(damaged)["state"], harness.row(damaged).get("ordering_key")) == ("pending", None)
 
 
-def test_an_event_that_an_earlier_release_has_unblocked_keeps_its_place(harness):
-    stage(harness, "a", "b")
-    first, second = sorted(
-        harness.raw("trigger_effects", ordering_key=EVENTS_KEY.name), key=lambda row: row["position"]
-    )
-    harness.change("trigger_effects", first["_id"], state="pending", key_held=True, key_changed=None)
-    harness.change("trigger_effects", second["_id"], key_changed=None)
-    append(harness, "c")
-    assert log_of(harness) == ["a", "b", "c"]
+def test_an_event_that_holds_its_ordering_key_is_stored_by_its_task(kit):
+    outbox = kit.outbox
+    store = SimpleNamespace(store=outbox.store, runtime=lambda: outbox.runtime)
+    stage(store, "a", "b")
+    effects = outbox.twin.database["trigger_effects"]
+    first = effects.find_one({"ordering_key": EVENTS_KEY.name}, sort=[("position", 1)])
+    unblocked = {"state": "pending", "key_held": True, "not_before": first["created_at"]}
+    effects.update_one({"_id": first["_id"]}, {"$set": unblocked, "$unset": {"key_changed": ""}})
+    kit.run_to_the_end()
+    stage(store, "c")
+    kit.run_to_the_end()
+    assert sorted(log_of(store)) == ["a", "b", "c"]
 
 
 def test_the_sweep_finds_events_whose_flags_an_earlier_release_has_cleared(harness):

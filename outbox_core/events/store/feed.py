@@ -13,18 +13,14 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT
 from outbox_core.engine.mongo.documents import decode_leniently, raw, whole_number
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.errors import TransientError
 from outbox_core.events.following.store import LogCounter, SizedEntry
 from outbox_core.events.model import Event, Horizon, missing_between
-from outbox_core.events.store.log import decode_entry
+from outbox_core.events.store.log import aggregate_hinted, decode_entry
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from datetime import datetime
-
-    from pymongo.collection import Collection as MongoCollection
 
     from outbox_core.engine.store.store import Store
 
@@ -75,7 +71,7 @@ class MongoEventFeed:
         query = _within({tenant_id: range(after[tenant_id] + 1, head + 1) for tenant_id, head in heads.items()})
         stored: dict[str, list[int]] = {tenant_id: [] for tenant_id in heads}
         pipeline = [{"$match": query}, {"$project": {"_id": 0, "tenant_id": 1, "seq": 1}}]
-        for one in _aggregate(self._events, pipeline, "by_seq"):
+        for one in aggregate_hinted(self._events, pipeline, "by_seq"):
             if seq := _number(one, "seq"):
                 stored[one["tenant_id"]].append(seq)
         return {
@@ -93,7 +89,7 @@ class MongoEventFeed:
             is_wanted = {"$in": ["$type", {"$literal": list(types)}]}
             pipeline.append({"$set": {"data": {"$cond": [is_wanted, "$data", "$$REMOVE"]}}})
         found: dict[str, list[SizedEntry]] = {tenant_id: [] for tenant_id in seqs}
-        for document in _aggregate(raw(self._events), pipeline, "by_seq"):
+        for document in aggregate_hinted(raw(self._events), pipeline, "by_seq"):
             entry = decode_entry(document)
             if isinstance(entry, Event):
                 tenant_id = entry.tenant_id
@@ -107,20 +103,8 @@ class MongoEventFeed:
         """Return the tenants of up to `limit` committed events that wait for a worker, by the ids of their effects."""
         query = {"kind": TASK, "state": State.BLOCKED.value, "bot_id": RELAY, **_among("tenant_id", tenant_ids)}
         pipeline: list[dict[str, Any]] = [{"$match": query}, {"$limit": limit}, {"$project": {"tenant_id": 1}}]
-        found = _aggregate(self._database[EFFECTS], pipeline, "tasks_by_name")
+        found = aggregate_hinted(self._database[EFFECTS], pipeline, "tasks_by_name")
         return {str(one["_id"]): stored_text(one, "tenant_id") for one in found}
-
-
-def _aggregate(collection: MongoCollection[Any], pipeline: Sequence[Mapping[str, Any]], index: str) -> list[Any]:
-    """Run a pipeline with an index, if that exists."""
-    try:
-        with translated():
-            return list(collection.aggregate(pipeline, hint=index, batchSize=_BATCH))
-    except TransientError as error:
-        if not lacks_index(error):
-            raise
-    with translated():
-        return list(collection.aggregate(pipeline, batchSize=_BATCH))
 
 
 def _among(field: str, tenant_ids: Collection[str] | None) -> dict[str, Any]:

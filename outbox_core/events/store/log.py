@@ -15,7 +15,7 @@ from outbox_core.engine.model.effect import BOARD
 from outbox_core.engine.mongo.decoding import document_id, why_invalid
 from outbox_core.engine.mongo.documents import decode, decode_leniently, raw, whole_number
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.features import UnlessIndexIsPending, lacks_index
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import Rejection, insert_all, upserted
 from outbox_core.engine.mongo.locks import can_insert
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from outbox_core.events.model import Mark, Poison
     from outbox_core.events.store.model import EventRange
 
+_BATCH = 10_000
 _BY_SEQ = ("tenant_id", "seq")
 _MAX_UNHINTED_IDS = 100
 """Lookups of more ids need a hint: they exceed the planner's trial size, so it may choose to scan the whole log."""
@@ -316,6 +317,18 @@ def update_counter(sequences: Collection[dict[str, Any]], tenant_id: str, fields
     """Set fields of a tenant's counter, which is created if necessary, and return it."""
     (counter,) = upserted(sequences, {tenant_id: [{"$set": fields}]})
     return dict(counter)
+
+
+def aggregate_hinted(collection: Collection[Any], pipeline: Sequence[Mapping[str, Any]], index: str) -> list[Any]:
+    """Run a pipeline with an index, if that exists. An application may start before the schema is applied."""
+    try:
+        with translated():
+            return list(collection.aggregate(pipeline, hint=index, batchSize=_BATCH))
+    except TransientError as error:
+        if not lacks_index(error):
+            raise
+    with translated():
+        return list(collection.aggregate(pipeline, batchSize=_BATCH))
 
 
 def _ranges(stored: Any) -> tuple[range, ...]:  # noqa: ANN401 - a stored value

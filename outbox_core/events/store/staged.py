@@ -18,15 +18,14 @@ from outbox_core.engine.keys.store.staged_codec import first_batch, next_positio
 from outbox_core.engine.model.states import RELAY_STAGED, UNSTAGE, State
 from outbox_core.engine.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import insert_all, insert_in_order
 from outbox_core.engine.mongo.transactions import collection_in, session_of, take_snapshot
 from outbox_core.engine.store.effects_codec import EFFECTS, task_document
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter
-from outbox_core.errors import InvalidInputError, InvariantError, TransientError
+from outbox_core.errors import InvalidInputError, InvariantError
 from outbox_core.events.store.codec import decode_allocation, encode_event
-from outbox_core.events.store.log import MOVED, allocating, update_counter
+from outbox_core.events.store.log import MOVED, aggregate_hinted, allocating, update_counter
 from outbox_core.events.store.model import Allocation, StagedEvent, Stop
 
 if TYPE_CHECKING:
@@ -43,7 +42,7 @@ _SNAPSHOT = ReadConcern("snapshot")
 _RESERVATIONS = 8
 """A counter remembers this many grouped allocations, each until its worker has read it back."""
 
-_FIELDS = dict.fromkeys(("tenant_id", "message", "created_at", "key_held"), 1)
+_FIELDS = dict.fromkeys(("tenant_id", "message", "created_at"), 1)
 
 
 class MongoStagedEvents:
@@ -86,30 +85,13 @@ class MongoStagedEvents:
 
     def exist(self, *, to_move: bool = False) -> bool:
         """Return whether a committed event is staged. With `to_move`, wait until `waiting` can see all of those."""
-        found = self._latest_sample()
+        pipeline: list[dict[str, Any]] = [{"$match": self._blocked()}, {"$limit": 1}, {"$project": {"_id": 1}}]
+        found = aggregate_hinted(self._effects.with_options(read_concern=LOCAL), pipeline, "ordered")
         if found and to_move:  # The snapshot that `waiting` reads has only what a majority is known to have.
             query = {"_id": found[0]["_id"], "tenant_id": self._tenants}
             with translated():
                 self._effects.with_options(read_concern=LINEARIZABLE).find_one(query, ["_id"])
         return bool(found)
-
-    def _latest_sample(self) -> list[dict[str, Any]]:
-        """Return the ids of some staged events, if there are any."""
-        effects = self._effects.with_options(read_concern=LOCAL)
-        pipeline: list[dict[str, Any]] = [
-            {"$match": self._blocked()},
-            {"$limit": 1},
-            self._then_holders(),
-            {"$project": {"_id": 1}},
-        ]
-        try:
-            with translated():
-                return list(effects.aggregate(pipeline, hint="ordered"))
-        except TransientError as error:
-            if not lacks_index(error):
-                raise
-        with translated():  # A sender may be upgraded before the schema is.
-            return list(effects.aggregate(pipeline))
 
     def waiting(self, limit: int) -> tuple[Sequence[StagedEvent], Sequence[str]]:
         """Return about `limit` events, the first of each tenant in order, and the tenants that may have more."""
@@ -117,16 +99,14 @@ class MongoStagedEvents:
             {"$match": self._blocked()},
             {"$sort": {"tenant_id": 1, "ordering_key": 1, "position": 1}},
             {"$limit": limit},
-            self._then_holders(),
             {"$project": _FIELDS},
         ]
         effects = self._effects.with_options(read_concern=_SNAPSHOT)
         with translated():
-            found = list(effects.aggregate(pipeline, hint="ordered", batchSize=limit + len(self._tenant_ids) + 1))
-        holders = [one for one in found if one.get("key_held")]
-        taken, is_complete = first_batch((one for one in found if not one.get("key_held")), limit)
+            found = list(effects.aggregate(pipeline, hint="ordered", batchSize=limit + 1))
+        taken, is_complete = first_batch(found, limit)
         more = [] if is_complete else [one for one in self._tenant_ids if one >= taken[-1]["tenant_id"]]
-        return [staged_event(one) for one in (*holders, *taken)], more
+        return [staged_event(one) for one in taken], more
 
     def _require_own(self, tenant_ids: Iterable[str]) -> None:
         for tenant_id in set(tenant_ids).difference(self._tenant_ids):
@@ -134,11 +114,6 @@ class MongoStagedEvents:
 
     def _blocked(self) -> dict[str, Any]:
         return {"tenant_id": self._tenants, "ordering_key": EVENTS_KEY.name, "state": State.BLOCKED.value}
-
-    def _then_holders(self) -> dict[str, Any]:
-        """Return a stage that adds the events to which a worker of release 0.4.0 has passed the ordering key."""
-        holders = {"tenant_id": self._tenants, "ordering_key": EVENTS_KEY.name, "key_held": True}
-        return {"$unionWith": {"coll": EFFECTS, "pipeline": [{"$match": holders}]}}
 
     def allocate(self, counts: Mapping[str, int]) -> Mapping[str, Allocation]:
         """Like `MongoEventLog.allocate`, for each tenant. One whose numbers are not known afterwards is left out."""
@@ -195,10 +170,8 @@ class MongoStagedEvents:
 
     def set_aside(self, effect_id: str) -> None:
         """Make an effect an ordinary task, for which no later event waits."""
-        holder = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenants, "key_held": True}
         with translated():
             self._effects.update_one(edge_filter(UNSTAGE, self._tenants, [effect_id]), unstage_update(), hint=BY_ID)
-            self._effects.update_one(holder, {"$unset": {"ordering_key": "", "key_held": ""}}, hint=BY_ID)
 
 
 def staged_event(effect: Mapping[str, Any]) -> StagedEvent:
