@@ -122,7 +122,7 @@ class Event:
     published_at: datetime | None = None
     """If it has waited for a SQL transaction, the server time at which it was published, or slightly earlier."""
     awaits_subscriber: bool = True
-    """Whether a task that subscribes before its drain gets it. An event of release 0.4.0 keeps that release's rule."""
+    """Whether a task that subscribes before its drain gets it. It is false if the stored event lacks the field."""
     erased: bool = False
     """Whether an operator has removed its subject and data."""
     backfilled: tuple[str, ...] = ()

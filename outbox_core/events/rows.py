@@ -13,7 +13,7 @@ from outbox_core.errors import DefinitiveError
 from outbox_core.events.model import NewEvent, TenantEvent
 
 EVENT_FORMAT = 2
-"""Only events have this format, so that an earlier release still relays calls and signals."""
+"""The format in the row of an event. The rows of calls and signals have another."""
 _ESCAPED_DEL = re.compile(r"(\\\\)|\\u007f")
 """Also matches an escaped backslash, so that the text after one is left alone."""
 

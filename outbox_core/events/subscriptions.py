@@ -89,7 +89,7 @@ class CatchUp(StrEnum):
     """Which events a subscription for all tenants gets of those that were published, but not drained, before it."""
 
     NONE = ""
-    """Release 0.4.0 stored it, or it is a tenant's own."""
+    """None of them. This is also the value of a tenant's own subscription, and of one stored without the field."""
     UNMATCHED = "unmatched"
     """Those that no older subscription matches."""
     ALL = "all"

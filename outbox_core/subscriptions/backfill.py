@@ -229,7 +229,7 @@ class EventGiver:
     def _is_recorded(self, event: Event, again: LaunchName | None) -> bool:
         """Return whether the event itself shows that it needs no launch.
 
-        It cannot show that for a first launch, which release 0.5.0 may have dropped without a record.
+        It cannot show that for a first launch, whose drop may be recorded only in the launch's own outcome.
         """
         repeats = [name for name in event.backfilled_launches if name.sub_id == self._sub_id and name.repeat]
         is_repeated = again in repeats if again else bool(repeats)

@@ -87,7 +87,7 @@ def record_backfilled(store: Tenant, effects: Sequence[Effect], events: Mapping[
         if is_backfilled and isinstance(event, Event) and str(name) not in event.backfilled:
             unrecorded[name].append(event.seq)
     for name, seqs in unrecorded.items():
-        with suppress(AccessDeniedError):  # With the role of release 0.4.0, only the next backfill records them.
+        with suppress(AccessDeniedError):  # If the role may not update events, the next backfill records them.
             store.part(MongoEventLog).mark_backfilled(str(name), seqs)
 
 

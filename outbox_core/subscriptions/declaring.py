@@ -226,7 +226,7 @@ class SubscriptionSync:
         return replace(_with_matches(old, matches), is_task_deleted=False, service=service)
 
     def _activated(self, declaration: Declaration) -> Declaration:
-        """Return a declaration that has begun. Only an earlier release can have stored one that is waiting."""
+        """Return a declaration that has begun. One that is stored as waiting begins now."""
         if declaration.state is DeclarationState.WAITING:
             begun = replace(declaration.subscription, created_at=self._store.maintenance.now())
             return replace(declaration, subscription=begun, state=DeclarationState.ACTIVE)

@@ -262,7 +262,7 @@ def _was_dropped(job: EventJob) -> bool:
     if not isinstance(event, Event) or not (event.dropped or event.backfilled):
         return False
     name = LaunchName.parse(job.effect.effect_id)
-    is_replaced = str(name.after_drop()) in event.backfilled  # Release 0.5.0 does not record its drops.
+    is_replaced = str(name.after_drop()) in event.backfilled  # `dropped` does not list every stored drop.
     return is_replaced or str(name) in event.dropped
 
 

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from outbox_core.subscriptions.retiring import Handover
 
 WHY_CANCELLED = "the task no longer subscribes to its event"
+"""The reason in the history of work that a handover has cancelled. It identifies such work, so it must not change."""
+
 _EDGES_WITHOUT_RUN = {CANCEL.name, RERUN.name, RUN_NOW.name}
 
 

@@ -132,7 +132,10 @@ def key_scope(bot: Bot, sub_id: str) -> str:
 
 
 def wait_for_earlier_delivery(store: Tenant, bot: Bot, job: Job) -> Postponed | None:
-    """Keep a key's order across an upgrade. Release 0.4.0 stores it without the subscription, so it has two forms."""
+    """Postpone a delivery while an earlier one has its ordering key in the other stored form.
+
+    A stored key begins either with `key_scope` or with the bot's id alone, and the store orders only equal keys.
+    """
     effect = job.effect
     scope, _, key = effect.ordering_key.partition("|")
     other_scope = key_scope(bot, effect.sub_id) if scope == bot.bot_id else bot.bot_id

@@ -127,7 +127,7 @@ class DeclarationState(StrEnum):
     """Only an active declaration matches events. The stored launches of the others still run."""
 
     WAITING = "waiting"
-    """It has not begun. Releases 0.4.0 to 0.6.0 stored this state while a worker of 0.3.0 or earlier was alive."""
+    """It has not begun. No worker writes this state, and the first that finds it makes the declaration active."""
     ACTIVE = "active"
     ENDED = "ended"
     """Its task no longer has `on`."""
@@ -146,4 +146,4 @@ class Declaration:
     rev: int = 0
     """The number of writes, by which `put` detects a concurrent change."""
     service: Service = field(default_factory=Service)
-    """The service whose task declares it. Release 0.5.0 did not store that."""
+    """The service whose task declares it. It is empty if the document does not name one."""

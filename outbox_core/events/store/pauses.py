@@ -125,7 +125,8 @@ class MongoPauses(MongoPauseReads):
     def complete(self) -> int:
         """Add missing marks to paused subscriptions. Return how many pauses lacked any.
 
-        A process without pause support can leave marks missing. Costs one read per paused subscription or bot.
+        A crash before the check that follows a commit can leave marks missing. Costs one read per paused subscription
+        or bot.
         """
         completed = 0
         for scope in self._active_scopes():

@@ -255,5 +255,5 @@ def _work_of(search: MongoEventSearch, tenant_id: str, event_ids: Sequence[str])
 
 
 def _root_ids(effect: StoredEffect) -> list[str]:
-    """These lead to the calls without a source, such as those of release 0.4.0 or of an ordinary task."""
+    """Return the ids that lead to the calls which were stored without a source, such as those of an ordinary task."""
     return [effect.task_id, *(member.chord_id for member in effect.members)] if effect.is_task else []

@@ -313,7 +313,7 @@ class SubscriptionHistory:
         """
         own = prefix_range(join_key(tenant_id, ""))
         old = {"used_at": {"$lt": unused_since - 2 * _RENEW_EVERY}}
-        self._sets.update_many({**own, "used_at": None}, _USED)  # Release 0.1.0 did not record it.
+        self._sets.update_many({**own, "used_at": None}, _USED)  # A set without the field ages from now.
         unused = list(self._sets.find({**own, **old}).limit(limit))
         if not unused:
             return False

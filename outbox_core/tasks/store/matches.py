@@ -1,7 +1,7 @@
 """Find the matches of subscribed tasks among the launches, and count the work of subscriptions.
 
-A match stores `call_id`, unless release 0.4.0 has drained it or its subscription had no route yet. So lists recognize
-matches by their task's name, and a search for an id also computes the ids of launches.
+A stored match may lack `call_id`, for example if its subscription had no route yet. So lists recognize matches by their
+task's name, and a search for an id also computes the ids of launches.
 """
 
 from __future__ import annotations

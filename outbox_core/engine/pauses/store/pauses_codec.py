@@ -36,7 +36,7 @@ class PauseDocument(StoredDocument):
     by: Text = ""
     why: Text = ""
     automatic: bool | None = None
-    """See `Pause.is_automatic`. Release 0.7.0 does not store it, and removes it when it replaces the pause."""
+    """See `Pause.is_automatic`. If it is missing, the author and the reason tell."""
     until: Time | None = None
     lifted_at: Time | None = None
     """When it was lifted. The document is kept, because workers may still pause effects that they had claimed."""
@@ -75,12 +75,9 @@ def active_pauses(documents: Iterable[Mapping[str, Any]], consumers: Iterable[Ma
 
 
 def _is_automatic(stored: PauseDocument) -> bool:
-    return _is_automatic_in_0_7(stored) if stored.automatic is None else stored.automatic
-
-
-def _is_automatic_in_0_7(stored: PauseDocument) -> bool:
-    """Recognize an automatic pause that release 0.7.0 has stored. These texts do not follow later wording."""
-    return stored.by == "outbox" and stored.why.endswith("answered 410 Gone")
+    if stored.automatic is None:  # These are the texts of the pauses without the field. Do not reword them.
+        return stored.by == "outbox" and stored.why.endswith("answered 410 Gone")
+    return stored.automatic
 
 
 def lifted_pauses(documents: Iterable[Mapping[str, Any]]) -> list[LiftedPause]:
