@@ -144,24 +144,6 @@ RETIRE = DeliveryEdge(
     promise="L14",
 )
 
-EDGES = (
-    REGISTER,
-    LEASE,
-    RENEW,
-    BEGIN,
-    ACK,
-    SUPERSEDE,
-    FAIL,
-    DEAD_LETTER,
-    RECONCILE,
-    STOP,
-    RELEASE,
-    ASK_RECONCILE,
-    SKIP,
-    ASK_REPLAY,
-    RETIRE,
-)
-
 
 def retry_delay(attempts: int) -> timedelta:
     """Return the delay after `attempts` failures, counted from 1."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
 from datetime import UTC
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -19,14 +18,12 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.transactions import session_of, transacted
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
-from outbox_core.engine.pauses.store.pauses_codec import CURSORS, PAUSES
+from outbox_core.engine.pauses.store.pauses_codec import CURSORS
 from outbox_core.engine.store.audit import audited, fresh_key, write_audit
 from outbox_core.engine.store.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.transitions_codec import NOW, before_now
-from outbox_core.errors import InvariantError
-from outbox_core.events.store.pauses import write_pause, write_resumption
-from outbox_core.observers.consumers import ConsumerSnapshot, LetterState, own_names
+from outbox_core.observers.consumers import ConsumerSnapshot, LetterState
 from outbox_core.observers.store.codec import LETTERS, OUTBOX, SEQUENCES
 from outbox_core.observers.store.documents import POLLABLE, decode_consumer, lease_expired, written_at
 from outbox_core.observers.store.stream import head_of, read_head
@@ -41,7 +38,6 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.dead_letters import DeadFilter, LetterGroup, LetterPosition
-    from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.store.store import Tenant
     from outbox_core.observers.consumers import Consumer
     from outbox_core.observers.store.updates import Filter, Pipeline
@@ -50,19 +46,6 @@ _T = TypeVar("_T")
 
 _RAW = CodecOptions(document_class=RawBSONDocument)
 _BATCH = 1_000
-
-
-@dataclass(frozen=True, slots=True)
-class ConsumerAudit:
-    """An audit record about a consumer. If `key` is empty, the store chooses a unique one."""
-
-    code: str
-    consumer_id: str
-    at: datetime
-    detail: Mapping[str, str | int]
-    by: str = ""
-    why: str = ""
-    key: str = ""
 
 
 class ConsumerCommands:
@@ -93,7 +76,7 @@ class ConsumerCommands:
         pipeline: list[dict[str, Any]] = [
             _join_one(CURSORS, "rows", self._filter(consumer_id, {})),
             _join_one(SEQUENCES, "heads", {"_id": self._tenant_id}),
-            _join_one(LETTERS, "replays", {**replaying, "_id": _keys_under(self._key(consumer_id))}),
+            _join_one(LETTERS, "replays", {**replaying, "_id": keys_under(self._key(consumer_id))}),
         ]
         with translated():
             (found,) = aggregate_given(self._database.with_options(codec_options=_RAW), [{"now": NOW}], pipeline)
@@ -153,29 +136,11 @@ class ConsumerCommands:
                 self._cursors.update_many(still_waiting, setting(**DUE_NOW), hint=BY_ID)
         return sorted(woken.values())
 
-    def _upsert(self, transaction: Transaction, consumer_id: str, update: Pipeline) -> tuple[Consumer, datetime]:
-        found = self._modify(self._filter(consumer_id, {}), update, transaction, upsert=True)
-        if found is None:
-            raise InvariantError(f"the registration of {consumer_id} was not stored")
-        return decode_consumer(found), written_at(found)
-
-    def _update(self, consumer_id: str, query: Filter, update: Pipeline) -> bool:
-        with translated():
-            return bool(self._cursors.update_one(self._filter(consumer_id, query), update, hint=BY_ID).matched_count)
-
     def _update_in(
         self, transaction: Transaction, consumer_id: str, query: Filter, update: Pipeline
     ) -> datetime | None:
         found = self._modify(self._filter(consumer_id, query), update, transaction)
         return None if found is None else written_at(found)
-
-    def _update_if_free(
-        self, consumer_id: str, owner: str, longest: timedelta, query: Filter, update: Pipeline
-    ) -> tuple[Consumer, datetime] | None:
-        """Update a consumer in one atomic write, unless another owner has a lease that ends within `longest`."""
-        free = {"$or": [{"$in": ["$lease_owner", {"$literal": own_names(owner)}]}, lease_expired(longest)]}
-        found = self._modify({**self._filter(consumer_id, query), "$expr": free}, update)
-        return None if found is None else (decode_consumer(found), written_at(found))
 
     def _modify(
         self, query: Filter, update: Pipeline, transaction: Transaction | None = None, *, upsert: bool = False
@@ -192,37 +157,6 @@ class ConsumerCommands:
 
     def _filter(self, consumer_id: str, query: Filter) -> Filter:
         return {"_id": self._key(consumer_id), "tenant_id": self._tenant_id, **query}
-
-    # Pauses.
-
-    def _find_by_pause(
-        self, transaction: Transaction, consumer_ids: list[str] | None, *, paused: bool
-    ) -> Sequence[Mapping[str, Any]]:
-        """Return those of the consumers (None for all) that are paused, or not. Omits retired ones."""
-        query: dict[str, Any] = {"tenant_id": self._tenant_id}
-        if consumer_ids is not None:
-            query["consumer_id"] = {"$in": consumer_ids}
-        query |= {"retired_at": None, "paused_at": {"$ne": None} if paused else None}
-        cursors = self._collection(CURSORS, transaction)
-        with translated():
-            return list(cursors.find(query, {"consumer_id": 1, "now": NOW}, session=session_of(transaction)))
-
-    def _write_paused(
-        self, transaction: Transaction, document: Mapping[str, Any], request: OperatorRequest, *, paused: bool
-    ) -> None:
-        update = setting(paused_at=NOW if paused else None, **DUE_NOW)
-        cursors = self._collection(CURSORS, transaction)
-        scope = self._scope(document["consumer_id"])
-        with translated():
-            cursors.update_one({"_id": document["_id"]}, update, hint=BY_ID, session=session_of(transaction))
-            if paused:
-                write_pause(transaction, scope, request)
-            else:
-                write_resumption(transaction, scope, request, document["now"])
-
-    def _delete_pause(self, transaction: Transaction, scope: Scope) -> None:
-        with translated():
-            transaction.database[PAUSES].delete_one({"_id": scope.key}, hint=BY_ID, session=session_of(transaction))
 
     # Dead letters.
 
@@ -261,28 +195,6 @@ class ConsumerCommands:
                 return 0
             return self._letters.delete_many({"_id": {"$in": keys}, **resolved}, hint=BY_ID).deleted_count
 
-    def _find_letter(self, key: str, transaction: Transaction | None) -> RawBSONDocument | None:
-        letters = raw(self._collection(LETTERS, transaction))
-        query = {"_id": key, "tenant_id": self._tenant_id}
-        with translated():
-            return letters.find_one(query, session=session_of(transaction), hint=BY_ID)
-
-    def _list_letters(
-        self, consumer_id: str | None, state: LetterState | None, after: str, limit: int
-    ) -> Sequence[RawBSONDocument]:
-        keys = _keys_under(self._tenant_id if consumer_id is None else self._key(consumer_id))
-        keys["$gt"] = max(keys["$gt"], self._key(after))
-        query: dict[str, Any] = {"tenant_id": self._tenant_id, "_id": keys}
-        if state is not None:
-            query["state"] = state.value
-        with translated():
-            return list(raw(self._letters).find(query).sort("_id", 1).limit(limit).batch_size(limit))
-
-    def _put_letter(self, transaction: Transaction, key: str, constants: Mapping[str, object]) -> None:
-        letters = self._collection(LETTERS, transaction)
-        with translated():
-            letters.update_one({"_id": key}, {"$set": constants}, upsert=True, session=session_of(transaction))
-
     def _update_letter(self, transaction: Transaction, key: str, query: Filter, update: Pipeline) -> datetime | None:
         with translated():
             found = self._collection(LETTERS, transaction).find_one_and_update(
@@ -299,7 +211,7 @@ class ConsumerCommands:
             "tenant_id": self._tenant_id,
             "consumer_id": consumer_id,
             "state": {"$in": OPEN_STATES},
-            "_id": _keys_under(self._key(consumer_id)),
+            "_id": keys_under(self._key(consumer_id)),
         }
         letters = self._collection(LETTERS, transaction)
         with translated():
@@ -307,18 +219,23 @@ class ConsumerCommands:
 
     # Audit records.
 
-    def _audit(self, transaction: Transaction, record: ConsumerAudit) -> bool:
-        """Write an audit record. Return False if its key exists."""
+    def _audit(  # noqa: PLR0913 - the fields of a record
+        self,
+        transaction: Transaction,
+        code: str,
+        consumer_id: str,
+        at: datetime,
+        detail: Mapping[str, str | int],
+        *,
+        by: str = "",
+        why: str = "",
+        key: str = "",
+    ) -> bool:
+        """Write an audit record. Return False if its key exists. Without a `key`, it gets a unique one."""
+        detail = {"consumer_id": consumer_id, **detail}
+        key = key or fresh_key()
         return write_audit(
-            transaction,
-            self._tenant_id,
-            key=record.key or fresh_key(),
-            code=record.code,
-            subject=record.consumer_id,
-            at=record.at,
-            by=record.by,
-            why=record.why,
-            detail={"consumer_id": record.consumer_id, **record.detail},
+            transaction, self._tenant_id, key=key, code=code, subject=consumer_id, at=at, by=by, why=why, detail=detail
         )
 
     def _was_audited(self, transaction: Transaction, key: str) -> bool:
@@ -332,7 +249,7 @@ class ConsumerCommands:
         return Scope(PauseKind.CONSUMER, self._tenant_id, consumer_id)
 
 
-def _keys_under(parent: str) -> dict[str, str]:
+def keys_under(parent: str) -> dict[str, str]:
     """Return the range of keys that start with `parent|`. The character after `|` is `}`."""
     return {"$gt": parent + "|", "$lt": parent + "}"}
 

@@ -9,16 +9,30 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import is_id, join_key, require_id
 from outbox_core.engine.model.operator_request import MAX_WHY_CHARS
 from outbox_core.engine.mongo.decoding import why_invalid
-from outbox_core.engine.mongo.documents import decode, readable
+from outbox_core.engine.mongo.documents import decode, raw, readable
+from outbox_core.engine.mongo.errors import translated
+from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED
+from outbox_core.engine.pauses.store.pauses_codec import CURSORS, PAUSES
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import ContentionError, DefinitiveError, InvariantError, LeaseLostError, LetterNotFoundError
+from outbox_core.events.store.pauses import write_pause, write_resumption
 from outbox_core.observers import states
-from outbox_core.observers.consumers import Lease, LetterState, lag, require_active, require_registered, resume_after
+from outbox_core.observers.consumers import (
+    Lease,
+    LetterState,
+    lag,
+    own_names,
+    require_active,
+    require_registered,
+    resume_after,
+)
 from outbox_core.observers.events import LifecycleEvent
 from outbox_core.observers.states import MAX_FAILURE_CLASS_CHARS
-from outbox_core.observers.store.codec import damaged_letter, event_document, letter_detail, letter_of
-from outbox_core.observers.store.commands import ConsumerAudit, ConsumerCommands
+from outbox_core.observers.store.codec import LETTERS, damaged_letter, event_document, letter_detail, letter_of
+from outbox_core.observers.store.commands import ConsumerCommands, keys_under
+from outbox_core.observers.store.documents import decode_consumer, lease_expired, written_at
 from outbox_core.observers.store.updates import (
     DUE_NOW,
     OPEN_STATES,
@@ -79,9 +93,12 @@ class MongoConsumers(ConsumerCommands):
                 heartbeat_at=None,
                 **DUE_NOW,
             )
-            consumer, at = self._upsert(transaction, consumer_id, update)
-            self._audit(transaction, ConsumerAudit(states.REGISTER.audit, consumer_id, at, {"start": start.value}, by))
-            return consumer
+            found = self._modify(self._filter(consumer_id, {}), update, transaction, upsert=True)
+            if found is None:
+                raise InvariantError(f"the registration of {consumer_id} was not stored")
+            at = written_at(found)
+            self._audit(transaction, states.REGISTER.audit, consumer_id, at, {"start": start.value}, by=by)
+            return decode_consumer(found)
 
         return self._transact(write)
 
@@ -92,7 +109,7 @@ class MongoConsumers(ConsumerCommands):
         def write(transaction: Transaction) -> None:
             require_active(self._find(consumer_id, transaction), self._tenant_id, consumer_id)
             at = self._take_as_operator(transaction, edge, consumer_id, must_reconcile=True, stopped_for="", **DUE_NOW)
-            self._audit(transaction, ConsumerAudit(edge.audit, consumer_id, at, {}, by, why))
+            self._audit(transaction, edge.audit, consumer_id, at, {}, by=by, why=why)
 
         self._transact(write)
 
@@ -103,7 +120,7 @@ class MongoConsumers(ConsumerCommands):
             at = self._take_as_operator(
                 transaction, states.SKIP, consumer_id, cursor=head, must_reconcile=False, stopped_for="", **DUE_NOW
             )
-            self._audit(transaction, ConsumerAudit(states.SKIP.audit, consumer_id, at, {"head": head}, by, why))
+            self._audit(transaction, states.SKIP.audit, consumer_id, at, {"head": head}, by=by, why=why)
             return head
 
         return self._transact(write)
@@ -122,9 +139,11 @@ class MongoConsumers(ConsumerCommands):
             }
             self._update_open_letters(transaction, consumer_id, resolved)
             # A consumer that is registered again starts unpaused.
-            self._delete_pause(transaction, self._scope(consumer_id))
+            pause = {"_id": self._scope(consumer_id).key}
+            with translated():
+                transaction.database[PAUSES].delete_one(pause, hint=BY_ID, session=session_of(transaction))
             detail = {"cursor": str(before.cursor)}
-            self._audit(transaction, ConsumerAudit(states.RETIRE.audit, consumer_id, at, detail, by, why))
+            self._audit(transaction, states.RETIRE.audit, consumer_id, at, detail, by=by, why=why)
             return True
 
         return self._transact(write)
@@ -133,6 +152,11 @@ class MongoConsumers(ConsumerCommands):
         """All consumers are updated in one transaction."""
         wanted = None if consumer_ids is None else list(consumer_ids)
         code = AUDIT_PAUSED if paused else AUDIT_RESUMED
+        query: Filter = {"tenant_id": self._tenant_id}
+        if wanted is not None:
+            query["consumer_id"] = {"$in": wanted}
+        query |= {"retired_at": None, "paused_at": None if paused else {"$ne": None}}
+        update = setting(paused_at=NOW if paused else None, **DUE_NOW)
 
         def write(transaction: Transaction) -> set[str]:
             # Include changes from an earlier attempt of this operation whose response was lost.
@@ -141,10 +165,19 @@ class MongoConsumers(ConsumerCommands):
                 for consumer_id in filter(is_id, wanted or ())
                 if self._was_audited(transaction, self._scope(consumer_id).audit_key(code, request.operation))
             }
-            for document in self._find_by_pause(transaction, wanted, paused=not paused):
-                if document["consumer_id"] not in changed:
+            cursors = transaction.database[CURSORS]
+            session = session_of(transaction)
+            with translated():
+                for document in list(cursors.find(query, {"consumer_id": 1, "now": NOW}, session=session)):
+                    if document["consumer_id"] in changed:
+                        continue
                     changed.add(document["consumer_id"])
-                    self._write_paused(transaction, document, request, paused=paused)
+                    scope = self._scope(document["consumer_id"])
+                    cursors.update_one({"_id": document["_id"]}, update, hint=BY_ID, session=session)
+                    if paused:
+                        write_pause(transaction, scope, request)
+                    else:
+                        write_resumption(transaction, scope, request, document["now"])
             return changed
 
         return sorted(self._transact(write))
@@ -183,14 +216,15 @@ class MongoConsumers(ConsumerCommands):
         query = {**edge_filter(states.LEASE), "paused_at": None}
         update = edge_update(states.LEASE, lease_owner=literal(owner), lease_until=from_now(duration), heartbeat_at=NOW)
         longest = max(duration, self._limits.longest_consumer_lease) + self._limits.op_timeout
-        written = self._update_if_free(consumer_id, owner, longest, query, update)
-        if written is None:
+        free = {"$or": [{"$in": ["$lease_owner", {"$literal": own_names(owner)}]}, lease_expired(longest)]}
+        found = self._modify({**self._filter(consumer_id, query), "$expr": free}, update)
+        if found is None:
             return None
-        consumer, at = written
+        consumer = decode_consumer(found)
         if consumer.lease_owner != owner:
             # A malformed registration needs an operator. No write could succeed under its lease.
             return None
-        return Lease(consumer=consumer, fence=consumer.fence, taken_at=at)
+        return Lease(consumer=consumer, fence=consumer.fence, taken_at=written_at(found))
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:
         until = {"$max": ["$lease_until", from_now(duration)]}
@@ -219,7 +253,7 @@ class MongoConsumers(ConsumerCommands):
         at = self._take_in(transaction, edge, lease, read=read, cursor=sequence)
         if superseded:
             detail: dict[str, str | int] = {"event_ids": ",".join(superseded), "count": len(superseded)}
-            self._audit(transaction, ConsumerAudit(edge.audit, lease.consumer_id, at, detail))
+            self._audit(transaction, edge.audit, lease.consumer_id, at, detail)
 
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
         """Idempotent: the attempt count is set, not incremented."""
@@ -241,8 +275,7 @@ class MongoConsumers(ConsumerCommands):
             at = self._take_in(
                 transaction, edge, lease, cursor=head, must_reconcile=False, stopped_for="", idle_polls=0
             )
-            record = ConsumerAudit(edge.audit, lease.consumer_id, at, {"head": head}, why=why, key=key)
-            if not self._audit(transaction, record):
+            if not self._audit(transaction, edge.audit, lease.consumer_id, at, {"head": head}, why=why, key=key):
                 raise _AlreadyCommittedError
 
         try:
@@ -290,8 +323,14 @@ class MongoConsumers(ConsumerCommands):
 
         def write(transaction: Transaction) -> None:
             at = self._take_in(transaction, edge, lease, read=read, cursor=entry.sequence)
-            self._put_letter(transaction, self._key(lease.consumer_id, entry.event_id), {**document, "parked_at": at})
-            self._audit(transaction, ConsumerAudit(edge.audit, lease.consumer_id, at, detail))
+            with translated():
+                transaction.database[LETTERS].update_one(
+                    {"_id": self._key(lease.consumer_id, entry.event_id)},
+                    {"$set": {**document, "parked_at": at}},
+                    upsert=True,
+                    session=session_of(transaction),
+                )
+            self._audit(transaction, edge.audit, lease.consumer_id, at, detail)
 
         if self._under_lease(write):
             return True
@@ -301,8 +340,15 @@ class MongoConsumers(ConsumerCommands):
         self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
         """Malformed documents are skipped."""
+        keys = keys_under(self._tenant_id if consumer_id is None else self._key(consumer_id))
+        keys["$gt"] = max(keys["$gt"], self._key(after))
+        query: Filter = {"tenant_id": self._tenant_id, "_id": keys}
+        if state is not None:
+            query["state"] = state.value
+        with translated():
+            found = list(raw(self._letters).find(query).sort("_id", 1).limit(limit).batch_size(limit))
         letters = []
-        for stored in self._list_letters(consumer_id, state, after, limit):
+        for stored in found:
             with suppress(ValueError):
                 letters.append(letter_of(decode(stored)))
         return letters
@@ -339,8 +385,8 @@ class MongoConsumers(ConsumerCommands):
                 return False
             replaying = setting(state=LetterState.REPLAYING.value, replays=plus_one("replays"))
             self._update_letter(transaction, self._key(consumer_id, event_id), _UNRESOLVED, replaying)
-            record = ConsumerAudit(edge.audit, consumer_id, at, detail | {"replays": letter.replays + 1}, by, why, key)
-            if not self._audit(transaction, record):
+            counted = detail | {"replays": letter.replays + 1}
+            if not self._audit(transaction, edge.audit, consumer_id, at, counted, by=by, why=why, key=key):
                 raise ContentionError("the replay was requested concurrently")
             return True
 
@@ -363,7 +409,7 @@ class MongoConsumers(ConsumerCommands):
             at = self._update_letter(transaction, self._key(consumer_id, event_id), query, _resolving(NOW, by, why))
             if at is None:
                 return False
-            if not self._audit(transaction, ConsumerAudit(code, consumer_id, at, detail, by, why, key)):
+            if not self._audit(transaction, code, consumer_id, at, detail, by=by, why=why, key=key):
                 raise ContentionError("the dead letter was resolved concurrently")
             return True
 
@@ -401,7 +447,10 @@ class MongoConsumers(ConsumerCommands):
     def _require_letter(
         self, consumer_id: str, event_id: str, transaction: Transaction | None = None
     ) -> RawBSONDocument:
-        stored = self._find_letter(self._key(consumer_id, event_id), transaction)
+        letters = raw(self._collection(LETTERS, transaction))
+        query = {"_id": self._key(consumer_id, event_id), "tenant_id": self._tenant_id}
+        with translated():
+            stored = letters.find_one(query, session=session_of(transaction), hint=BY_ID)
         if stored is None:
             raise LetterNotFoundError(f"consumer {consumer_id!r} has no dead letter {event_id!r}")
         return stored
@@ -418,9 +467,10 @@ class MongoConsumers(ConsumerCommands):
         **fields: Any,  # noqa: ANN401
     ) -> bool:
         """Take an edge under a lease. If nothing matches, return whether an earlier attempt has `done` so."""
-        if self._update(lease.consumer_id, edge_filter(edge, lease, read), edge_update(edge, **fields)):
-            return True
-        return self._was_done(edge, lease, done)
+        query = self._filter(lease.consumer_id, edge_filter(edge, lease, read))
+        with translated():
+            written = self._cursors.update_one(query, edge_update(edge, **fields), hint=BY_ID)
+        return bool(written.matched_count) or self._was_done(edge, lease, done)
 
     def _was_done(self, edge: DeliveryEdge, lease: Lease, done: Callable[[Consumer], bool]) -> bool:
         consumer = self._find(lease.consumer_id)
