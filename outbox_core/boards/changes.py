@@ -16,7 +16,7 @@ from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInp
 from outbox_core.events.model import CARD_TYPE, Event, NewEvent
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.transaction import retry_transaction, write_with_event
-from outbox_core.observers.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
+from outbox_core.observers.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, PriorStatus
 from outbox_core.observers.observers import forbid_in_observer
 from outbox_core.observers.store.stream import MongoLifecycleStream
 from outbox_core.tasks.sending.unjoined import check_no_transaction
@@ -83,16 +83,13 @@ def change_card(
             runtime, "boards", "to join a MongoDB transaction, pass session=", change="a card is changed"
         )
     event_id = cause.event_id or runtime.entropy.token()
-    recorder = LifecycleRecorder(store, runtime)
 
     def write(transaction: OutboxTransaction, before: Card | None) -> tuple[Card, list[str]]:
-        recorder.reset()
         after, drafts = decide(before, transaction.transaction)
         if not drafts:
             return after, []
         stored = store.part(MongoCards).put(after, transaction.transaction)
-        recorder.record(transaction, before, stored, cause.author, cause.reason)
-        transaction.on_commit(recorder.notify)
+        record_lifecycle(store, runtime, transaction, before, stored, by=cause.author, why=cause.reason)
         ids = [event_id, *(fitting_id(f"{event_id}.{draft.action}") for draft in drafts[1:])]
         for draft_id, draft in zip(ids, drafts, strict=True):
             event = _card_event(draft_id, cause, draft, before, stored)
@@ -165,57 +162,44 @@ def require_card(card: Card | None, tenant_id: str, card_id: str, *, deleted_too
     return card
 
 
-class LifecycleRecorder:
-    """Records deletions and restores in the transaction, and notifies listeners after the commit.
+def record_lifecycle(
+    store: Tenant,
+    runtime: ObserverRuntime,
+    transaction: OutboxTransaction,
+    before: Card | None,
+    after: Card,
+    *,
+    by: str,
+    why: str,
+) -> None:
+    """Record any deletion or restore in the transaction. After the commit, notify listeners and wake consumers.
 
-    It compares the card before and after every change, so no code path can bypass it. Its writes come last in the
-    transaction because the stream counter blocks the tenant's other deletions.
+    It compares the card before and after every change, so no code path can bypass it. A card first seen as deleted has
+    no such event. The writes come last in the transaction, because the stream counter blocks the tenant's other
+    deletions. Raises ObserverActedError inside an observer.
     """
+    if before is None or before.gone == after.gone:
+        return
+    deleted_at = after.deleted_at or before.deleted_at
+    if deleted_at is None:
+        return
+    change = LifecycleChange(
+        event_type=CARD_DELETED if after.gone else CARD_RESTORED,
+        task_id=after.card_id,
+        deleted_at=deleted_at,
+        prior_column=before.state,
+        prior_status=_status(before),
+        writer_process_id=runtime.writer,
+    )
+    forbid_in_observer(f"write {change.event_type}")
 
-    def __init__(self, store: Tenant, runtime: ObserverRuntime) -> None:
-        self._store = store
-        self._runtime = runtime
-        self._recorded: list[LifecycleEvent] = []
+    def write(opened: Transaction) -> None:
+        event = store.part(MongoLifecycleStream).append(change, opened)
+        store.part(MongoLifecycleStream).audit(event, by, redact_text(why), opened)
+        transaction.on_commit(partial(runtime.listeners.committed, event))
+        transaction.on_commit(partial(runtime.hints.wake, event.tenant_id))
 
-    def reset(self) -> None:
-        """Discard the events of an aborted attempt. Call at the start of the transaction body."""
-        self._recorded.clear()
-
-    def record(self, transaction: OutboxTransaction, before: Card | None, after: Card, by: str, why: str) -> None:
-        """Record any deletion or restore at commit time. Raises ObserverActedError inside an observer."""
-        change = self._change(before, after)
-        if change is None:
-            return
-        forbid_in_observer(f"write {change.event_type}")
-
-        def write(opened: Transaction) -> None:
-            event = self._store.part(MongoLifecycleStream).append(change, opened)
-            self._store.part(MongoLifecycleStream).audit(event, by, redact_text(why), opened)
-            self._recorded.append(event)
-
-        transaction.at_last(write)
-
-    def notify(self) -> None:
-        """Notify listeners and wake consumers. Call after the commit."""
-        for event in self._recorded:
-            self._runtime.listeners.committed(event)
-            self._runtime.hints.wake(event.tenant_id)
-
-    def _change(self, before: Card | None, after: Card) -> LifecycleChange | None:
-        """Return the lifecycle change, if any. A card first seen as deleted produces none."""
-        if before is None or before.gone == after.gone:
-            return None
-        deleted_at = after.deleted_at or before.deleted_at
-        if deleted_at is None:
-            return None
-        return LifecycleChange(
-            event_type=CARD_DELETED if after.gone else CARD_RESTORED,
-            task_id=after.card_id,
-            deleted_at=deleted_at,
-            prior_column=before.state,
-            prior_status=_status(before),
-            writer_process_id=self._runtime.writer,
-        )
+    transaction.at_last(write)
 
 
 def _status(card: Card) -> PriorStatus:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.boards.changes import LifecycleRecorder, as_deleted, snapshot_after, stored_card
+from outbox_core.boards.changes import as_deleted, record_lifecycle, snapshot_after, stored_card
 from outbox_core.boards.model import apply_change
 from outbox_core.boards.store.boards import MongoCards
 from outbox_core.engine.model.effect import Attributes, Snapshot
@@ -45,25 +45,22 @@ def ingest_delivery(store: Tenant, runtime: Runtime, delivery: Delivery) -> Inge
     TransientError; the call is safe to repeat. Raises EventTooLargeError or InvalidInputError with nothing written.
     """
     change = delivery.change
-    recorder = LifecycleRecorder(store, runtime)
 
     def read(transaction: Transaction) -> Card | None:
         return stored_card(store, change.card_id, transaction) if change else _referenced_card(store, delivery)
 
     def write(transaction: OutboxTransaction, card: Card | None) -> None:
-        recorder.reset()
         if change is None:
             subject = card.card_id if card else delivery.subject
             transaction.append_event(_event(delivery, subject, _unchanged_snapshot(delivery, card)))
         else:
             after = _change(store, card, change, transaction.transaction)
-            recorder.record(transaction, card, after, delivery.actor, delivery.action)
+            record_lifecycle(store, runtime, transaction, card, after, by=delivery.actor, why=delivery.action)
             transaction.append_event(_event(delivery, after.card_id, _changed_snapshot(delivery, change, card, after)))
 
     once = write_with_event(store, runtime, delivery.event_id, read, write)
     if once.duplicate_seq is not None:
         return Ingested(delivery.event_id, once.duplicate_seq, fresh=False)
-    recorder.notify()
     appended = once.published[delivery.event_id]
     return Ingested(delivery.event_id, appended.seq, fresh=not appended.duplicate)
 
