@@ -36,13 +36,7 @@ from outbox_core.events.subscriptions import (
     require_readable,
     with_all_tenants,
 )
-from outbox_core.subscriptions.store.endpoints import (
-    advance_deliveries,
-    due_deliveries,
-    free_ordering_keys,
-    read_pauses_and_hold,
-    release_deliveries,
-)
+from outbox_core.subscriptions.store.endpoints import EndpointQueries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -54,7 +48,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.pauses.scopes import Scope
     from outbox_core.engine.store.store import Store
     from outbox_core.events.model import Horizon
-    from outbox_core.events.store.model import Backlog
     from outbox_core.events.subscriptions import Subscription
 
 _READ_AT_ONCE = 2_000
@@ -70,11 +63,11 @@ _RENEW_EVERY = timedelta(hours=12)
 _USED = {"$currentDate": {"used_at": True}}
 
 
-class MongoSubscriptions:
+class MongoSubscriptions(EndpointQueries):
     """A tenant's subscriptions. Every call may raise TransientError. Reads return majority-committed data."""
 
     def __init__(self, tenant: Tenant) -> None:
-        self._tenant = tenant.tenant_id
+        super().__init__(tenant)
         self._owners = {"tenant_id": {"$in": [tenant.tenant_id, ALL_TENANTS]}}
         self._pauses = tenant.store.part(MongoPauses)
         self._subscriptions = tenant.database["trigger_subscriptions"]
@@ -178,34 +171,11 @@ class MongoSubscriptions:
         """Return all stored versions of a subscription, omitting undecodable ones."""
         return self._history.versions(self._tenant, sub_id)
 
-    def pauses_and_hold(self, endpoint_key: str) -> tuple[frozenset[Scope], timedelta]:
-        """Return `Tenant.pauses`, and how much longer an endpoint is held, or zero. It is one read."""
-        return read_pauses_and_hold(self._subscriptions.database, self._tenant, endpoint_key)
-
     def pause(self, scope: Scope, request: OperatorRequest) -> bool:
         """Like `MongoPauses.pause`, for a subscription of this tenant or of all tenants."""
         if scope.tenant_id != ALL_TENANTS:
             require_own(self._tenant, scope.tenant_id, "a pause")
         return self._pauses.pause(scope, request)
-
-    def due_deliveries(self, backlog: Backlog, senders: Sequence[str]) -> Mapping[str, Sequence[str]]:
-        """Return the ids of these bots' launches by subscription, oldest first. It reads the backlog's last 10,000."""
-        return due_deliveries(self._subscriptions.database, self._tenant, backlog, senders)
-
-    def advance_deliveries(self, effect_ids: Sequence[str], before: datetime) -> None:
-        """Give these launches increasing due times just before `before`, if they are still pending and due."""
-        advance_deliveries(self._subscriptions.database, self._tenant, effect_ids, before)
-
-    def release_deliveries(self, sub_id: str) -> None:
-        """Move a subscription's deliveries out of the stored queues of endpoints, and make the postponed ones due.
-
-        For a shared subscription, this covers all tenants. Claimed deliveries are left alone.
-        """
-        release_deliveries(self._subscriptions.database, self._tenant, sub_id)
-
-    def free_ordering_keys(self, sub_id: str) -> None:
-        """Take their keys from a removed webhook's deliveries, which would block those of a new one with its id."""
-        free_ordering_keys(self._subscriptions.database, self._tenant, sub_id)
 
     def remove(self, sub_id: str) -> bool:
         """Delete a subscription and return whether it existed."""
