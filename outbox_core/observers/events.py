@@ -29,26 +29,11 @@ class PriorStatus(StrEnum):
     DELETED = "deleted"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventType:
-    """An event type: its id prefix, and whether a restore supersedes its events.
+EVENT_TYPES = {CARD_DELETED: "task-deleted", CARD_RESTORED: "task-restored"}
+"""The prefix of each type's ids. The rest of an id is the card and `deleted_at`.
 
-    Events of both types are identified by the card and `deleted_at`. Each deletion of a card has a distinct
-    `deleted_at` and is restored at most once.
-    """
-
-    name: str
-    id_prefix: str
-    superseded_by_restore: bool
-
-
-EVENT_TYPES = {
-    entry.name: entry
-    for entry in (
-        EventType(name=CARD_DELETED, id_prefix="task-deleted", superseded_by_restore=True),
-        EventType(name=CARD_RESTORED, id_prefix="task-restored", superseded_by_restore=False),
-    )
-}
+Each deletion of a card has a distinct `deleted_at`, and is restored at most once.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +54,7 @@ class LifecycleChange:
     @property
     def event_id(self) -> str:
         """`task-deleted:<card id>:<deleted_at>`, unique for its tenant."""
-        return f"{event_type(self.event_type).id_prefix}:{self.task_id}:{instant_text(self.deleted_at)}"
+        return f"{id_prefix(self.event_type)}:{self.task_id}:{instant_text(self.deleted_at)}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,8 +92,8 @@ class UnreadableEvent:
 StreamEntry = LifecycleEvent | UnreadableEvent
 
 
-def event_type(name: str) -> EventType:
-    """Look up an event type. Raises InvalidInputError if it is unknown."""
+def id_prefix(name: str) -> str:
+    """Return the prefix of an event type's ids. Raises InvalidInputError if the type is unknown."""
     found = EVENT_TYPES.get(name)
     if found is None:
         raise InvalidInputError(f"unknown lifecycle event type {name!r}; valid types: {', '.join(EVENT_TYPES)}")
@@ -125,4 +110,4 @@ def superseded(event: LifecycleEvent, deleted_at: datetime | None) -> bool:
 
     A deletion is delivered only while that same deletion is in effect, or a late one would evict a live card.
     """
-    return event_type(event.event_type).superseded_by_restore and deleted_at != event.deleted_at
+    return event.event_type == CARD_DELETED and deleted_at != event.deleted_at

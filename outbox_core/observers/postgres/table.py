@@ -25,7 +25,7 @@ from outbox_core.errors import (
     TransientError,
 )
 from outbox_core.observers.cards import Card
-from outbox_core.observers.events import CARD_DELETED, EVENT_TYPES, PriorStatus, event_type
+from outbox_core.observers.events import CARD_DELETED, EVENT_TYPES, PriorStatus
 from outbox_core.observers.postgres.stream import APPEND, event_of
 from outbox_core.postgres.callers import caller_of
 from outbox_core.postgres.database import quoted, translated
@@ -239,7 +239,7 @@ class TableRows:
 
         The row's `deleted_at` is not compared: its column or a trigger may have changed it, or the row may be gone.
         """
-        deletions = [event for event in events if event_type(event.event_type).superseded_by_restore]
+        deletions = [event for event in events if event.event_type == CARD_DELETED]
         rows = self._states([event.task_id for event in deletions], transaction)
         latest = {row["id"]: float("inf") if row["live"] else row["latest"] or 0 for row in rows}
         return {event.sequence for event in deletions if latest[event.task_id] > event.sequence}
@@ -312,7 +312,7 @@ class PostgresWriter:
             # The application's columns have other types than ours, so they need their own parameters.
             **dict.fromkeys(("tenant", "row_tenant"), tenant),
             **dict.fromkeys(("task_id", "row_id"), row_id),
-            "id_prefix": EVENT_TYPES[change.event_type].id_prefix,
+            "id_prefix": EVENT_TYPES[change.event_type],
             "observed": table.sql,
             "prior_column": "",
             "prior_status": (PriorStatus.ACTIVE if deleting else PriorStatus.DELETED).value,

@@ -16,7 +16,7 @@ from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.audit import write_audit
 from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import ContentionError, EventConflictError, UnstorableRowError
-from outbox_core.observers.events import LifecycleChange, LifecycleEvent, event_type, numbered
+from outbox_core.observers.events import LifecycleChange, LifecycleEvent, id_prefix, numbered
 from outbox_core.observers.store.codec import OUTBOX, SEQUENCES, damaged_counter, event_document
 from outbox_core.observers.store.documents import decode_entry
 from outbox_core.observers.store.protocols import StreamPage
@@ -61,7 +61,7 @@ class MongoLifecycleStream:
         Raises InvalidInputError for an unknown type (L19) and EventConflictError if the event id exists. Appends are
         serialized: the later of two concurrent transactions gets ContentionError.
         """
-        event_type(change.event_type)
+        id_prefix(change.event_type)
         session = session_of(transaction)
         counter = self._next(transaction.database[SEQUENCES], session)
         event = numbered(change, self._tenant, counter.last_sequence, counter.numbered_at)

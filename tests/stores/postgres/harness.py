@@ -10,7 +10,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.store.audit_codec import AuditRecord
-from outbox_core.observers.events import event_type
+from outbox_core.observers.events import id_prefix
 from outbox_core.observers.postgres.stream import APPEND, event_of
 from tests.harness.base import Harness
 from tests.harness.on_mongo import MovableClock
@@ -40,7 +40,7 @@ class PostgresHarness(Harness):
         def append(change, transaction):
             values = {**asdict(change), "prior_status": change.prior_status.value}
             statement = f"WITH change AS (SELECT %(deleted_at)s AS deleted_at), {APPEND} SELECT * FROM event"
-            (row,) = query(statement, transaction, id_prefix=event_type(change.event_type).id_prefix, **values)
+            (row,) = query(statement, transaction, id_prefix=id_prefix(change.event_type), **values)
             return event_of({**values, **row, "tenant_id": tenant_id})
 
         def audit_rows(code=None):
