@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import TICK_SHARE
@@ -70,33 +69,31 @@ def wake_consumers(store: LifecycleStore, runtime: ObserverRuntime) -> int:
     return sum(runtime.hints.poll(store.tenant_id, consumer_id) for consumer_id in woken)
 
 
-@dataclass(frozen=True, slots=True)
-class Pruned:
-    """How many events and dead letters were removed."""
-
-    events: int
-    letters: int
-
-
-def prune_lifecycle(store: LifecycleDatabase, runtime: ObserverRuntime, what: str = "lifecycle") -> Pruned | None:
-    """Start pruning all streams, and return what this call removed, or None if another tick just did so (L13)."""
+def prune_lifecycle(store: LifecycleDatabase, runtime: ObserverRuntime, what: str = "lifecycle") -> bool:
+    """Start pruning all streams, or return False if another tick has just done so (L13)."""
     due = store.maintenance.tick_due("prune", runtime.limits.prune_tick * TICK_SHARE)
-    return prune_streams(store, runtime, Pass(what)) if due else None
+    if due:
+        prune_streams(store, runtime, Pass(what))
+    return due
 
 
-def prune_streams(store: LifecycleDatabase, runtime: ObserverRuntime, start: Pass) -> Pruned:
+def prune_streams(store: LifecycleDatabase, runtime: ObserverRuntime, start: Pass) -> None:
     """Continue a pass. A consumer that registers concurrently and finds its events pruned reconciles (L12)."""
-    total = Pruned(0, 0)
+    retention = runtime.limits.lifecycle_retention
     limit = runtime.limits.prune_batch
 
     def prune(tenant_id: str) -> bool:
-        nonlocal total
-        pruned = _prune(store.tenant(tenant_id), runtime, limit)
-        total = Pruned(total.events + pruned.events, total.letters + pruned.letters)
-        return pruned.events + pruned.letters >= limit
+        tenant = store.tenant(tenant_id)
+        # Read consumers first, or a cursor that advances in between would be above the head and block pruning.
+        consumers = tenant.consumers.all()
+        floor = floor_of(consumers, tenant.stream.head())
+        events = tenant.stream.prune(floor.acknowledged, retention, limit) if floor.acknowledged else 0
+        letters = tenant.consumers.prune_letters(retention, limit - events) if events < limit else 0
+        if events or letters:
+            _log.info("tenant %s: %d events and %d dead letters pruned", tenant_id, events, letters)
+        return events + letters >= limit
 
     prune_tenants(runtime, start, store.maintenance.lifecycle_tenants, prune)
-    return total
 
 
 def prune_audit(store: LifecycleDatabase, runtime: ObserverRuntime, start: Pass, keep: timedelta) -> None:
@@ -107,15 +104,3 @@ def prune_audit(store: LifecycleDatabase, runtime: ObserverRuntime, start: Pass,
         return store.maintenance.prune_audit(tenant_id, keep, limit) == limit
 
     prune_tenants(runtime, start, store.maintenance.audit_tenants, prune)
-
-
-def _prune(store: LifecycleStore, runtime: ObserverRuntime, limit: int) -> Pruned:
-    # Read consumers first, or a cursor that advances in between would be above the head and block pruning.
-    consumers = store.consumers.all()
-    floor = floor_of(consumers, store.stream.head())
-    retention = runtime.limits.lifecycle_retention
-    events = store.stream.prune(floor.acknowledged, retention, limit) if floor.acknowledged else 0
-    letters = store.consumers.prune_letters(retention, limit - events) if events < limit else 0
-    if events or letters:
-        _log.info("tenant %s: %d events and %d dead letters pruned", store.tenant_id, events, letters)
-    return Pruned(events, letters)

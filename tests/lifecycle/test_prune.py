@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
@@ -14,7 +14,7 @@ from outbox_core.errors import TransientError
 from outbox_core.observers.api import Consumers
 from outbox_core.observers.consumers import LetterState, Poll, Start
 from outbox_core.observers.poll import observe_lifecycle
-from outbox_core.observers.ticks import Pruned, prune_lifecycle
+from outbox_core.observers.ticks import prune_lifecycle
 from tests.harness.examples import said
 from tests.harness.faults import FaultyStore, with_calls
 from tests.harness.lifecycle import CURSORS, begun, deletion, register, tell, tell_many
@@ -40,10 +40,22 @@ class Tenants:
         return as_observed(self._changed.get(tenant_id) or self._store.tenant(tenant_id))
 
 
+class Pruned(NamedTuple):
+    events: int
+    letters: int
+
+
 def prune(harness: Harness, store: Store | None = None, **limits: Any) -> Pruned | None:
-    """Prune at the next tick."""
+    """Prune at the next tick, and count the documents that have gone."""
     harness.advance(harness.limits.prune_tick)
-    return prune_lifecycle(as_observed(store or harness.store), harness.runtime(**limits))
+
+    def stored() -> list[set[str]]:
+        return [{one["_id"] for one in harness.raw(name)} for name in ("lifecycle_outbox", "lifecycle_dead_letters")]
+
+    before = stored()
+    if not prune_lifecycle(as_observed(store or harness.store), harness.runtime(**limits)):
+        return None
+    return Pruned(*(len(old - new) for old, new in zip(before, stored(), strict=True)))
 
 
 def left(store: Tenant) -> list[int]:
@@ -196,7 +208,7 @@ def test_one_tick_prunes_everything_in_bounded_batches(harness: Harness) -> None
 def test_of_two_ticks_at_once_one_prunes(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     assert prune(harness) is not None
-    assert prune_lifecycle(as_observed(harness.store), harness.runtime()) is None
+    assert not prune_lifecycle(as_observed(harness.store), harness.runtime())
 
 
 @pytest.mark.promise("L13")

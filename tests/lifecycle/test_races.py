@@ -233,15 +233,15 @@ def test_a_prune_and_deletions_during_a_polls_reads_give_neither_a_false_reconci
     cards = [f"c{number}" for number in range(40)]
     put_cards(store, *cards)
     as_observed(store).consumers.register("cache", Start.BEGINNING, "test")
-    cache, pruned = Cache(), list[int]()
+    cache, floors = Cache(), set[int]()
 
     def finished() -> bool:
         return cursor(store) == len(cards)
 
     def prune() -> None:
         while not finished():
-            report = prune_lifecycle(as_observed(harness.store), runtime)
-            pruned.append(report.events if report else 0)
+            prune_lifecycle(as_observed(harness.store), runtime)
+            floors.add(as_observed(store).stream.floor())
 
     at_once(
         lambda: delete(store, runtime, *cards[:20]),
@@ -251,5 +251,5 @@ def test_a_prune_and_deletions_during_a_polls_reads_give_neither_a_false_reconci
     )
     assert cache.reconciled == []
     assert [one.event.sequence for one in cache.told] == list(range(1, 41))
-    assert sum(map(bool, pruned)) > 1, "no prune ran beside the polls"
+    assert len(floors - {1}) > 1, "no prune ran beside the polls"
     assert observe_lifecycle(as_observed(store), runtime, observer(cache)).poll is Poll.IDLE
