@@ -246,7 +246,7 @@ class EventGiver:
             matches = match_event(store, self._runtime, event, without_projections)
             launches.effects += [_without_past_delay(effect, launches.now) for effect in matches.effects]
             if matches.failure:
-                launches.failures[self._launch_id(event)] = matches.failure
+                launches.failures[launch_key(event.tenant_id, event.event_id, self._sub_id)] = matches.failure
         return launches
 
     def build_behind_live_work(self, selection: Selection) -> Launches:
@@ -293,9 +293,6 @@ class EventGiver:
             seqs_by_name[name].append(seq)
         for name, seqs in seqs_by_name.items():
             self._store.part(MongoEventLog).mark_backfilled(str(name), seqs, transaction)
-
-    def _launch_id(self, event: Event) -> str:
-        return launch_key(event.tenant_id, event.event_id, self._sub_id)
 
 
 def _receipts_of(dropped: Delivery) -> str:

@@ -104,9 +104,8 @@ class PastMatches:
         if skip:
             return PastMatch.UNMATCHED
         subscriptions = None if entry.rules is None else self._subscriptions(entry.rules)
-        return PastMatch.UNKNOWN if subscriptions is None else self._among(event, subscriptions)
-
-    def _among(self, event: Event, subscriptions: Sequence[Subscription]) -> PastMatch:
+        if subscriptions is None:
+            return PastMatch.UNKNOWN
         return PastMatch.MATCHED if drain_matches(event, subscriptions, self._sub_id) else PastMatch.UNMATCHED
 
     def _read_set(self, name: str) -> Sequence[Subscription] | None:

@@ -18,8 +18,8 @@ from outbox_core.engine.model.workers import default_queue
 from outbox_core.engine.pauses.scopes import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds
 from outbox_core.engine.store.store import Store
 from outbox_core.engine.store.workers import may_have_workers
-from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError
 from outbox_core.events.store.pauses import MongoPauses
+from outbox_core.observers.consumers import require_active
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
@@ -76,11 +76,7 @@ def _label(scope: Scope) -> str:
 def _pause_consumer(store: Store | LifecycleDatabase, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
     database = store.part(ObservedCards) if isinstance(store, Store) else store
     consumers = database.tenant(scope.tenant_id).consumers
-    found = consumers.look(scope.name).consumer
-    if found is None:
-        raise ConsumerNotFoundError(f"tenant {scope.tenant_id} has no consumer {scope.name!r}")
-    if found.retired_at is not None:
-        raise ConsumerRetiredError(f"consumer {scope.name!r} is retired; register it again to bring it back")
+    require_active(consumers.look(scope.name).consumer, scope.tenant_id, scope.name)
     return scope.name in consumers.set_paused([scope.name], request, paused=paused)
 
 

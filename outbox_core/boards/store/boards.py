@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.boards.store.codec import binding_or_error, decode_board, decode_card, encode_board, encode_card
+from outbox_core.boards.store.codec import binding_or_error, decode_board, decode_card, encode_card
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.engine.mongo.decoding import why_invalid
 from outbox_core.engine.mongo.documents import decode, decode_leniently, raw
@@ -57,7 +57,7 @@ class MongoBoards:
         require_own(self._tenant, board.tenant_id, "a board")
         stored = replace(board, version=board.version + 1)
         key = self._key(board.board_id)
-        _write_version(self._boards, key, encode_board(stored), f"board {board.board_id}", transaction)
+        _write_version(self._boards, key, asdict(stored), f"board {board.board_id}", transaction)
         return stored
 
     def all(self) -> Sequence[Board]:

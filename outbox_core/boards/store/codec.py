@@ -29,11 +29,6 @@ class BoardDocument(StoredDocument):
     version: Whole = 0
 
 
-def encode_board(board: Board) -> dict[str, Any]:
-    """Return the fields of a board's document."""
-    return asdict(board)
-
-
 def decode_board(document: dict[str, Any]) -> Board:
     """Decode a board. Raises DefinitiveError if it is malformed."""
     try:

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from outbox_core.events.model import Mark, Poison
     from outbox_core.events.store.model import EventRange
 
+_BARE = {"data": 0, "trace": 0}
 _BATCH = 10_000
 _BY_SEQ = ("tenant_id", "seq")
 _MAX_UNHINTED_IDS = 100
@@ -170,12 +171,12 @@ class MongoEventLog:
         `bare` leaves `data` and `trace` empty; they can be large and matching does not need them.
         """
         query = {"tenant_id": self._tenant, "seq": {"$gt": seq}}
-        return self._read(query, "by_seq", pymongo.ASCENDING, limit, bare=bare)
+        return self._read(query, "by_seq", pymongo.ASCENDING, limit, _BARE if bare else None)
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
         """Like `read_after`, but below `seq` and descending."""
         query = {"tenant_id": self._tenant, "seq": {"$lt": seq}}
-        return self._read(query, "by_seq", pymongo.DESCENDING, limit, bare=bare)
+        return self._read(query, "by_seq", pymongo.DESCENDING, limit, _BARE if bare else None)
 
     def read_range(self, wanted: EventRange, after: int, upto: int, limit: int) -> Sequence[LogEntry]:
         """Return the first `limit` wanted events with sequence numbers in (after, upto], without their `data`."""
@@ -186,7 +187,7 @@ class MongoEventLog:
         }
         if wanted.types:
             query["type"] = {"$in": list(wanted.types)}
-        return self._read_fields(query, "by_seq", pymongo.ASCENDING, limit, {"data": 0})
+        return self._read(query, "by_seq", pymongo.ASCENDING, limit, {"data": 0})
 
     def mark_backfilled(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
         """Add a launch's name to `Event.backfilled` of these events. Safe to repeat."""
@@ -207,13 +208,9 @@ class MongoEventLog:
         query: dict[str, Any] = {"tenant_id": self._tenant, "source": BOARD, "subject": card_id}
         if before is not None:
             query["seq"] = {"$lt": before}
-        return self._read(query, "by_card", pymongo.DESCENDING, limit, bare=False)
+        return self._read(query, "by_card", pymongo.DESCENDING, limit, None)
 
-    def _read(self, query: Mapping[str, Any], index: str, order: int, limit: int, *, bare: bool) -> list[LogEntry]:
-        fields = {"data": 0, "trace": 0} if bare else None
-        return self._read_fields(query, index, order, limit, fields)
-
-    def _read_fields(
+    def _read(
         self, query: Mapping[str, Any], index: str, order: int, limit: int, fields: Mapping[str, int] | None
     ) -> list[LogEntry]:
         with translated():
@@ -370,7 +367,7 @@ class MongoDrainProgress:
     def look(self) -> Cursor | None:
         """Return the majority-committed cursor, or None. Creates nothing."""
         found = self._read()
-        return None if found is None else self.decode(found)
+        return None if found is None else decode_cursor(self._tenant, found)
 
     def load(self) -> Cursor:
         """Return the majority-committed cursor, creating it at 0 if it is missing."""
@@ -379,10 +376,6 @@ class MongoDrainProgress:
             # A duplicate key means that a concurrent drain created the cursor.
             insert_all(self._cursors, [new_cursor(self._tenant)])
             found = self._read()
-        return self.decode(found)
-
-    def decode(self, found: Mapping[str, Any] | None) -> Cursor:
-        """Convert a document with CURSOR_FIELDS. Raises InvariantError if it is damaged."""
         return decode_cursor(self._tenant, found)
 
     def commit(

@@ -174,13 +174,17 @@ class MongoPauses(MongoPauseReads):
         group = {"$group": {"_id": {"tenant_id": "$tenant_id", "sub_id": "$sub_id"}}}
         with translated():
             waiting = [
-                found["_id"]
+                (found["_id"].get("tenant_id"), found["_id"].get("sub_id"))
                 for query in self._effect_filters(tenants, scopes)
                 for found in self._paused_effects([{"$match": {**query, "state": State.PAUSED.value}}, group])
             ]
             if not waiting:
                 return []
-            keys = subscription_keys(waiting)
+            keys = {
+                join_key(tenant_id, sub_id): (tenant_id, sub_id)
+                for tenant_id, sub_id in waiting
+                if is_id(tenant_id) and (is_id(sub_id) or sub_id == TASKS)
+            }
             marked = self._subscriptions.find({"_id": {"$in": list(keys)}, "$nor": [_UNMARKED]}, {"_id": 1}).hint(BY_ID)
             paused = {document["_id"] for document in marked.batch_size(_BATCH)}
         return sorted(ids for key, ids in keys.items() if key not in paused)
@@ -323,7 +327,17 @@ def write_pause(
     transaction: Transaction, scope: Scope, request: OperatorRequest, duration: timedelta | None = None
 ) -> None:
     """Write a pause and its audit record."""
-    fields: dict[str, Any] = {name: {"$literal": value} for name, value in pause_document(scope, request).items()}
+    document = {
+        "_id": scope.key,
+        "kind": scope.kind.value,
+        "tenant_id": scope.tenant_id,
+        "name": scope.name,
+        "by": request.by,
+        "why": request.why,
+        "automatic": request.is_automatic,
+        "operation": request.operation,
+    }
+    fields: dict[str, Any] = {name: {"$literal": value} for name, value in document.items()}
     if duration is not None:
         fields["until"] = {"$add": [NOW, round(1_000 * duration.total_seconds())]}
     stored = transaction.database[PAUSES].find_one_and_update(
@@ -428,27 +442,3 @@ def _subscriptions_in(scope: Scope) -> tuple[dict[str, Any], str]:
     if scope.kind is PauseKind.SUBSCRIPTION:
         return {"tenant_id": scope.tenant_id, "sub_id": scope.name}, "by_sub_id"
     return {"bot_id": scope.name, "tenant_id": scope.tenant_id or {"$gt": ""}}, "by_bot"
-
-
-def pause_document(scope: Scope, request: OperatorRequest) -> dict[str, str | bool]:
-    """Return the stored form of a pause, without its time."""
-    return {
-        "_id": scope.key,
-        "kind": scope.kind.value,
-        "tenant_id": scope.tenant_id,
-        "name": scope.name,
-        "by": request.by,
-        "why": request.why,
-        "automatic": request.is_automatic,
-        "operation": request.operation,
-    }
-
-
-def subscription_keys(effects: Iterable[Mapping[str, Any]]) -> dict[str, tuple[str, str]]:
-    """Return the effects' (tenant, subscription id) pairs by subscription key. Skip invalid ids."""
-    pairs: list[tuple[Any, Any]] = [(effect.get("tenant_id"), effect.get("sub_id")) for effect in effects]
-    return {
-        join_key(tenant_id, sub_id): (tenant_id, sub_id)
-        for tenant_id, sub_id in pairs
-        if is_id(tenant_id) and (is_id(sub_id) or sub_id == TASKS)
-    }

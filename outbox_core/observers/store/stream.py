@@ -115,12 +115,12 @@ class MongoLifecycleStream:
 
     def head(self) -> int:
         with translated():
-            return self._head(None)
+            return read_head(self._sequences, self._tenant, None)
 
     def read_after(self, sequence: int, limit: int) -> StreamPage:
         """Reads the head first; otherwise the page could miss events committed below it."""
         with translated(), self._client.start_session(causal_consistency=True) as session:
-            head = self._head(session)
+            head = read_head(self._sequences, self._tenant, session)
             if head <= sequence:
                 return StreamPage(head, ())
             query = {"tenant_id": self._tenant, "sequence": {"$gt": sequence, "$lte": head}}
@@ -137,7 +137,7 @@ class MongoLifecycleStream:
     def floor(self) -> int:
         """Reads the head first, so the result never exceeds an event that commits later."""
         with translated(), self._client.start_session(causal_consistency=True) as session:
-            head = self._head(session)
+            head = read_head(self._sequences, self._tenant, session)
             query = {"tenant_id": self._tenant, "sequence": {"$gt": 0}}
             found = self._outbox.find(query, {"_id": 0, "sequence": 1}, session=session).sort("sequence", 1).limit(1)
             lowest = next((whole_number(event["sequence"]) for event in found), None)
@@ -158,9 +158,6 @@ class MongoLifecycleStream:
                 return 0
             old = {"tenant_id": self._tenant, "sequence": {"$lte": last}}
             return self._outbox.delete_many(old, hint=_IN_ORDER).deleted_count
-
-    def _head(self, session: ClientSession | None) -> int:
-        return read_head(self._sequences, self._tenant, session)
 
 
 def read_head(sequences: Collection[dict[str, Any]], tenant_id: str, session: ClientSession | None) -> int:

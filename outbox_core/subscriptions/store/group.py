@@ -18,7 +18,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.errors import InvariantError
 from outbox_core.events.model import Event, Undecodable
-from outbox_core.events.store.codec import new_cursor
+from outbox_core.events.store.codec import decode_cursor, new_cursor
 from outbox_core.events.store.log import CURSOR_FIELDS, MongoDrainProgress, decode_entry
 from outbox_core.events.subscriptions import Subscription, by_id, with_all_tenants
 from outbox_core.subscriptions.store.subscriptions import decode_subscription
@@ -140,7 +140,7 @@ class MongoGroup:
         return len(insert_all(self._cursors, cursors)) < len(cursors)
 
     def _decode(self, document: RawBSONDocument, of_all: Sequence[Subscription]) -> Undrained:
-        cursor = self._progress[document["_id"]].decode(decode(_detached(document["cursor"])))
+        cursor = decode_cursor(document["_id"], decode(_detached(document["cursor"])))
         subscriptions = _readable(document["subscriptions"])
         if len(subscriptions) > MAX_SUBSCRIPTIONS:
             raise ValueError("too many subscriptions")
