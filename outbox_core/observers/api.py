@@ -113,7 +113,7 @@ class Consumers:
     def letters(
         self, *, consumer_id: str | None = None, state: str | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
-        """Return failed deliveries: `state` is "unresolved", "replaying" or "resolved"; `after` is a `letter_key`."""
+        """Return failed deliveries: `state` is "unresolved", "replaying" or "resolved"; `after` is CONSUMER|EVENT."""
         if state is not None and state not in set(LetterState):
             raise InvalidInputError(f"state: {state!r} must be one of {', '.join(LetterState)}")
         if limit < 1:

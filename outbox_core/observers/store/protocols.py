@@ -232,7 +232,7 @@ class ConsumerStore(Protocol):
     def letters(
         self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
-        """Return dead letters sorted by consumer and event id. `after` is a `letter_key`."""
+        """Return dead letters sorted by consumer and event id. `after` is CONSUMER|EVENT."""
 
     def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
         """Return a dead letter, or raise LetterNotFoundError."""
@@ -285,11 +285,6 @@ class ConsumerStore(Protocol):
 
     def oldest_unacknowledged(self) -> Mapping[str, datetime]:
         """Return the time of each lagging consumer's oldest unacknowledged event."""
-
-
-def letter_key(consumer_id: str, event_id: str) -> str:
-    """Return the pagination key for `letters`."""
-    return f"{consumer_id}|{event_id}"
 
 
 class LifecycleMaintenance(Protocol):

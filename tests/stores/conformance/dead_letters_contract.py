@@ -11,7 +11,6 @@ from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.errors import ConsumerRetiredError, DefinitiveError, LeaseLostError, LetterNotFoundError
 from outbox_core.observers.consumers import LetterState
 from outbox_core.observers.events import UnreadableEvent
-from outbox_core.observers.store.protocols import letter_key
 from tests.harness.lifecycle import LETTERS, begun, codes, lease, parked, row, tell_many
 from tests.harness.surroundings import as_observed
 
@@ -107,14 +106,14 @@ def test_dead_letters_are_listed_in_pages_by_consumer_and_by_state(harness: Harn
     seen = list(page)
     while page:
         last = seen[-1]
-        page = list(consumers.letters(after=letter_key(last.consumer_id, last.event_id), limit=2))
+        page = list(consumers.letters(after=f"{last.consumer_id}|{last.event_id}", limit=2))
         seen += page
     assert [(letter.consumer_id, letter.sequence) for letter in seen] == whole
     assert consumers.resolve("b", seen[4].event_id, "ann", "")
     assert [letter.sequence for letter in consumers.letters(consumer_id="b", state=UNRESOLVED)] == [1, 3]
     assert [letter.consumer_id for letter in consumers.letters(state=RESOLVED)] == ["b"]
     assert list(consumers.letters(consumer_id="nobody")) == []
-    after = letter_key("a", seen[2].event_id)
+    after = f"a|{seen[2].event_id}"
     assert [letter.sequence for letter in consumers.letters(consumer_id="b", after=after)] == [1, 2, 3]
 
 
