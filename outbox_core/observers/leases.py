@@ -138,15 +138,12 @@ class ConsumerHeartbeat(Heartbeat):
                 continue
             try:
                 with self._lock:
-                    if not self._suspended and not self._timed_out(now):
+                    deadline = self.call_deadline
+                    if not self._suspended and (deadline is None or now < deadline):
                         self._renew(self._duration)
             except Exception:  # noqa: BLE001 - the heartbeat must survive a failed renewal
                 # If renewals keep failing, the lease expires.
                 _log.exception("tenant %s: a lease could not be renewed", self._store.tenant_id)
-
-    def _timed_out(self, now: float) -> bool:
-        deadline = self.call_deadline
-        return deadline is not None and now >= deadline
 
     def _renew(self, duration: timedelta) -> bool:
         sent_at = self._runtime.clock.monotonic()

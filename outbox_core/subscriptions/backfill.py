@@ -244,7 +244,10 @@ class EventGiver:
         without_projections = replace(context, bindings={})
         for event in ordered:
             matches = match_event(store, self._runtime, event, without_projections)
-            launches.effects += [_without_past_delay(effect, launches.now) for effect in matches.effects]
+            for effect in matches.effects:
+                # A due time in the past would count as time that the launch has waited for a worker.
+                is_past = effect.not_before and effect.not_before <= launches.now
+                launches.effects.append(replace(effect, not_before=None) if is_past else effect)
             if matches.failure:
                 launches.failures[launch_key(event.tenant_id, event.event_id, self._sub_id)] = matches.failure
         return launches
@@ -306,8 +309,3 @@ def _receipts_of(dropped: Delivery) -> str:
 
 def _in_order(events: Iterable[Event]) -> list[Event]:
     return sorted(events, key=lambda event: event.seq)
-
-
-def _without_past_delay(effect: NewEffect, now: datetime) -> NewEffect:
-    """A due time in the past would count as time that the launch has waited for a worker."""
-    return replace(effect, not_before=None) if effect.not_before and effect.not_before <= now else effect

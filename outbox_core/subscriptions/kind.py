@@ -57,7 +57,8 @@ class Launches:
         claim = accepting.claim
         stores, group = accepting.stores, accepting.group
         contexts = cast("Mapping[str, ExecutionContext]", accepting.known)
-        if contexts and group and _has_shared_launch(claim, contexts):
+        # A drain cannot see the pauses of a shared subscription.
+        if contexts and group and any(contexts[one.tenant_id].is_shared(one) for one in claim.effects):
             accepting.pauses = group.pauses()
         accepting.read_missing_pauses()
         shared = contexts or (read_shared(group, claim.effects) if group else {})
@@ -111,11 +112,6 @@ class Launches:
         return drop_of(finished) is not None
 
     write_with = staticmethod(record_drops)
-
-
-def _has_shared_launch(claim: Claim, contexts: Mapping[str, ExecutionContext]) -> bool:
-    """Return whether a drain has claimed a launch of a shared subscription, whose pauses it cannot see."""
-    return any(contexts[effect.tenant_id].is_shared(effect) for effect in claim.effects)
 
 
 def _read_contexts(

@@ -104,7 +104,7 @@ class Leaving:
         attributes = self._event_attributes(job)
         if attributes is None or declares(task, attributes):
             return ""
-        return self._matching_version(effect, attributes)
+        return self._stored_version(effect, attributes) or self._succeeded_version(effect, attributes)
 
     def _others_have(self, effect: Effect) -> bool:
         """Return whether a live worker of the effect's queue has its code. For a match, a dead worker counts too."""
@@ -112,10 +112,6 @@ class Leaving:
             return True
         # Otherwise the match would be postponed, and would run late after the task's workers have restarted.
         return effect.call is None and any(effect.name in one.tasks for one in self._workers if not one.alive)
-
-    def _matching_version(self, effect: Effect, attributes: Attributes) -> str:
-        """Return the token of another version of the task's `on` that the event should wait for, or ""."""
-        return self._stored_version(effect, attributes) or self._succeeded_version(effect, attributes)
 
     def _succeeded_version(self, effect: Effect, attributes: Attributes) -> str:
         """Return the token of a predecessor whose handover will move this work to a successor, or "".

@@ -412,7 +412,8 @@ def read_match_context(
     all_attributes = [event.attributes for event in events]
     cards = {attributes.subject for attributes in all_attributes if _needs_card(attributes)}
     boards = {attributes.snapshot.board for attributes in all_attributes if attributes.tells_of_move}
-    with_flow = {bot_id for bot_id in {one.bot_id for one in enabled} if _has_flow(runtime, bot_id)}
+    bots = {bot_id: runtime.bots.get(bot_id) for bot_id in {one.bot_id for one in enabled}}
+    with_flow = {bot_id for bot_id, bot in bots.items() if bot is None or bot.flow is not NO_FLOW}
     return MatchContext(
         enabled=enabled,
         index=index_of(enabled),
@@ -435,11 +436,6 @@ def _with_future_starts_ignored(
         return enabled
     now = store.part(MongoEventLog).head().now
     return [replace(one, catch_up=CatchUp.ALL) if one.begins_in_future(now) else one for one in enabled]
-
-
-def _has_flow(runtime: Runtime, bot_id: str) -> bool:
-    bot = runtime.bots.get(bot_id)
-    return bot is None or bot.flow is not NO_FLOW
 
 
 def _raise_alarm(store: Tenant, runtime: Runtime, error: str) -> None:

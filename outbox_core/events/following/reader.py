@@ -187,7 +187,9 @@ class Reader:
         compare_interval_s = max(_WIDE_INTERVAL_S, len(self._positions) / _COMPARED_TENANTS_PER_S)
         if began - self._compared_at >= compare_interval_s:
             counters = store.part(MongoEventFeed).counters(audience.tenant_ids)
-            self._note_missing(audience, self._positions.keys() - counters.keys())
+            for tenant_id in self._positions.keys() - counters.keys():
+                self._forget([tenant_id])
+                audience.note_gap(tenant_id, "its events have been erased or restored")
             self._compared_at = self._widened_at = began
         elif began - self._widened_at >= _WIDE_INTERVAL_S:
             since = now - timedelta(seconds=began - self._widened_at) - _WIDE_OVERLAP
@@ -204,11 +206,6 @@ class Reader:
                 position.counter = counter
                 self._unread[tenant_id] = position
         self._polled_at = began
-
-    def _note_missing(self, audience: Audience, tenant_ids: Collection[str]) -> None:
-        self._forget(tenant_ids)
-        for tenant_id in tenant_ids:
-            audience.note_gap(tenant_id, "its events have been erased or restored")
 
     def read(self, audience: Audience) -> bool:
         """Offer a page of each unread log to the followers, and return whether more can be read at once."""

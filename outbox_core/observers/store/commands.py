@@ -27,7 +27,7 @@ from outbox_core.observers.consumers import ConsumerSnapshot, LetterState
 from outbox_core.observers.store.codec import LETTERS, OUTBOX, SEQUENCES
 from outbox_core.observers.store.documents import POLLABLE, decode_consumer, lease_expired, written_at
 from outbox_core.observers.store.stream import head_of, read_head
-from outbox_core.observers.store.updates import DUE_NOW, OPEN_STATES, setting
+from outbox_core.observers.store.updates import DUE_NOW, setting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -205,17 +205,6 @@ class ConsumerCommands:
                 session=session_of(transaction),
             )
         return None if found is None else found["updated_at"]
-
-    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Mapping[str, object]) -> None:
-        query = {
-            "tenant_id": self._tenant_id,
-            "consumer_id": consumer_id,
-            "state": {"$in": OPEN_STATES},
-            "_id": keys_under(self._key(consumer_id)),
-        }
-        letters = self._collection(LETTERS, transaction)
-        with translated():
-            letters.update_many(query, {"$set": constants}, session=session_of(transaction))
 
     # Audit records.
 

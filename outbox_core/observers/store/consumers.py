@@ -137,11 +137,15 @@ class MongoConsumers(ConsumerCommands):
                 "settled_by": by[:MAX_WHY_CHARS],
                 "settled_why": "its consumer was retired",
             }
-            self._update_open_letters(transaction, consumer_id, resolved)
-            # A consumer that is registered again starts unpaused.
-            pause = {"_id": self._scope(consumer_id).key}
+            own = {"tenant_id": self._tenant_id, "consumer_id": consumer_id}
+            unsettled = {**own, "state": {"$in": OPEN_STATES}, "_id": keys_under(self._key(consumer_id))}
+            session = session_of(transaction)
             with translated():
-                transaction.database[PAUSES].delete_one(pause, hint=BY_ID, session=session_of(transaction))
+                transaction.database[LETTERS].update_many(unsettled, {"$set": resolved}, session=session)
+                # A consumer that is registered again starts unpaused.
+                transaction.database[PAUSES].delete_one(
+                    {"_id": self._scope(consumer_id).key}, hint=BY_ID, session=session
+                )
             detail = {"cursor": str(before.cursor)}
             self._audit(transaction, states.RETIRE.audit, consumer_id, at, detail, by=by, why=why)
             return True
