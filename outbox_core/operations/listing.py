@@ -21,8 +21,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, dead_event_key, join_key, split_key, task_key
+from outbox_core.common.payload import stored_time
 from outbox_core.engine.model.order import BY_EVENT, EffectPosition, in_ms, parse_position, position_text
-from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import Event, Undecodable
@@ -35,6 +35,7 @@ from outbox_core.tasks.store.effects.model import MAX_SCANNED, EffectPage
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from outbox_core.engine.model.states import State
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import LogEntry
 
@@ -220,16 +221,14 @@ class StateRange:
         """Yield the effects of one listing from `start` on, by paging through it with `EffectPosition` cursors."""
         ms, tenant, sub_id, skip = start
         after = position_text(EffectPosition(self._state.value, self._sign * ms, skip, sub_id))
+        sorted_by = FINISHED_AT.get(self._state, "not_before")
+        effects = self._store.tenant(tenant).part(MongoAdministeredEffects)
         size = 16
         while after:
             self._reads += 1
-            page = (
-                self._store.tenant(tenant)
-                .part(MongoAdministeredEffects)
-                .page(self._state, sub_id=sub_id or None, after=after, limit=size)
-            )
+            page = effects.page(self._state, sub_id=sub_id or None, after=after, limit=size)
             for document in page.rows:
-                at = self._sign * in_ms(_listed_at(StoredEffect(document)))
+                at = self._sign * in_ms(stored_time(document, sorted_by) or _EARLIEST)
                 if at != ms:
                     ms = at
                     skip = 0
@@ -237,18 +236,6 @@ class StateRange:
                 skip += 1
             after = page.next_after
             size = min(4 * size, MAX_SCANNED)
-
-
-def _listed_at(effect: StoredEffect) -> datetime:
-    """Return the time by which `MongoEffectStore.page` has sorted an effect."""
-    match effect.state:
-        case State.FAILED:
-            at = effect.updated_at
-        case State.DONE:
-            at = effect.done_at
-        case _:
-            at = effect.not_before
-    return at or _EARLIEST
 
 
 def _parse(after: str) -> _Position:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import join_key
 from outbox_core.engine.telemetry.meters import Target, TargetKind
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-
-    from outbox_core.engine.telemetry.meters import Raised
 
 
 def target_document(target: Target | None) -> dict[str, Any] | None:
@@ -25,8 +22,3 @@ def target_of(document: Mapping[str, Any]) -> Target | None:
             return Target(TargetKind(kind), target_id, tenant_id)
         case _:
             return None
-
-
-def alarm_key(condition: Raised) -> str:
-    """Return the `_id` of an alarm condition."""
-    return join_key(condition.alarm, condition.subject)

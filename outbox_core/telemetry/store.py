@@ -12,7 +12,7 @@ from outbox_core.engine.mongo.client import TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.engine.telemetry.meters import FAILURES_PER_MINUTE
-from outbox_core.telemetry.alarm_codec import alarm_key, target_document
+from outbox_core.telemetry.alarm_codec import target_document
 from outbox_core.telemetry.runs_codec import activity_increments, total_increments
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ def _alarm_upsert(condition: Raised) -> UpdateOne:
     first = {"$ifNull": ["$first_at", NOW]}
     times = {"$add": [{"$cond": [{"$isNumber": "$times"}, "$times", 0]}, 1]}
     update = [{"$set": {**fields, "first_at": first, "last_at": NOW, "times": times}}]
-    return UpdateOne({"_id": alarm_key(condition)}, update, upsert=True)
+    return UpdateOne({"_id": join_key(condition.alarm, condition.subject)}, update, upsert=True)
 
 
 def _write(collection: Collection[dict[str, Any]], writes: list[UpdateOne]) -> None:

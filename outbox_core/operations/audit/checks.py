@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import Counter, OrderedDict
+from collections import Counter
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache
@@ -92,7 +92,7 @@ class LogAuditor:
         self.numbers: Counter[str] = Counter()
         self._store = store
         self._first_seq = first_seq
-        self._indexes: OrderedDict[str, SubscriptionIndex | None] = OrderedDict()
+        self._index_of = lru_cache(maxsize=_CACHED_INDEXES)(self._read_index)
         self._bot_of = lru_cache(maxsize=_CACHED_SUBSCRIPTIONS)(self._read_bot)
         self._reported_missing: set[str] = set()
         self._expected_counts: dict[str, int | None] = {}
@@ -279,16 +279,12 @@ class LogAuditor:
             error_class=error_class,
         )
 
-    def _index_of(self, name: str) -> SubscriptionIndex | None:
+    def _read_index(self, name: str) -> SubscriptionIndex | None:
         """Return the index of a stored subscription set, or None if the set is incomplete or altered."""
-        if name not in self._indexes:
-            subscriptions = self._store.part(MongoSubscriptions).remembered(name)
-            intact = subscriptions is not None and name_of_set(subscriptions) == name
-            if len(self._indexes) >= _CACHED_INDEXES:
-                self._indexes.popitem(last=False)
-            self._indexes[name] = SubscriptionIndex(subscriptions) if subscriptions is not None and intact else None
-        self._indexes.move_to_end(name)
-        return self._indexes[name]
+        subscriptions = self._store.part(MongoSubscriptions).remembered(name)
+        if subscriptions is None or name_of_set(subscriptions) != name:
+            return None
+        return SubscriptionIndex(subscriptions)
 
     def _count_expected(self, entry_id: str, effects: tuple[NewEffect, ...] | None) -> None:
         so_far = self._expected_counts.get(entry_id, 0)
@@ -374,7 +370,7 @@ class EffectAuditor:
         self._pruned = range(1, floor + 1)  # An effect can outlast its event, whose id may then be reused.
         self.counts: Counter[str] = Counter()
         self._store = store
-        self._versions: dict[str, Sequence[Subscription]] = {}
+        self._versions_of = lru_cache(maxsize=_CACHED_SUBSCRIPTIONS)(self._read_versions)
 
     def check(self, expected: Sequence[Expected], now: datetime) -> Iterator[Finding]:
         """Yield findings for these entries' effects, using one or two reads per thousand effects."""
@@ -493,15 +489,11 @@ class EffectAuditor:
             return event.attributes.tells_of_move
         return any(receivers(event, [subscription]) for subscription in self._versions_of(stored.sub_id))
 
-    def _versions_of(self, sub_id: str) -> Sequence[Subscription]:
+    def _read_versions(self, sub_id: str) -> Sequence[Subscription]:
         """Return all known versions of a subscription. A drain stores them before it creates effects."""
-        if sub_id not in self._versions:
-            if len(self._versions) >= _CACHED_SUBSCRIPTIONS:
-                self._versions.clear()
-            current = self._store.part(MongoSubscriptions).get([sub_id]).get(sub_id)
-            kept = self._store.part(MongoSubscriptions).versions(sub_id)
-            self._versions[sub_id] = [*kept, *([current] if isinstance(current, Subscription) else [])]
-        return self._versions[sub_id]
+        current = self._store.part(MongoSubscriptions).get([sub_id]).get(sub_id)
+        kept = self._store.part(MongoSubscriptions).versions(sub_id)
+        return [*kept, current] if isinstance(current, Subscription) else kept
 
     def _finding(self, fault: Fault, stored: CreatedEffect, item: Expected, text: str) -> Finding:
         return Finding(

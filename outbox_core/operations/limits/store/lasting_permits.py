@@ -35,7 +35,7 @@ class DueLine(NamedTuple):
 
 
 def in_progress(database: Database[dict[str, Any]], keys: Collection[str], now: datetime) -> Counter[str]:
-    """Implement `MongoLimitAdmin.in_progress`."""
+    """Count the permits of these limiters that have not ended."""
     limiters = database.get_collection(LIMITERS, codec_options=TOLERANT)
     with translated():
         found = list(limiters.find({"_id": {"$in": list(keys)}}, ["permits"], batch_size=len(keys) + 1)) if keys else []

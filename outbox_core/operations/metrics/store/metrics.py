@@ -276,10 +276,7 @@ class MongoMetricsStore(MongoMeters):
         return demands
 
     def has_due_schedule(self, now: datetime) -> bool:
-        """Return whether a schedule of tasks or of events is due. Those of paused tenants do not count.
-
-        Return whether a schedule of tasks or of events is due. Those of paused tenants do not count.
-        """
+        """Return whether a schedule of tasks or of events is due. Those of paused tenants do not count."""
         due = {"$gte": FIRST_DATE, "$lte": now}
         schedules = self._of(SCHEDULES)
         with translated():

@@ -11,8 +11,9 @@ import pymongo
 from pymongo.read_concern import ReadConcern
 
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
-from outbox_core.common.payload import stored_text
-from outbox_core.engine.model.effect import PROJECTION, TASK
+from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
+from outbox_core.engine.model.outcomes import RunRecord
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import TOLERANT
@@ -20,10 +21,9 @@ from outbox_core.engine.mongo.documents import ids_of, raw, readable
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID, COUNT_S, STATE_INDEX
-from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.workflows.versions import VERSION
 from outbox_core.operations.tasks.store.claimed import read_claimed
-from outbox_core.operations.tasks.store.launches import read_recent_launches
 from outbox_core.tasks.parameters import KnownParameters
 from outbox_core.tasks.scan import (
     MATCH,
@@ -51,11 +51,12 @@ from outbox_core.tasks.store.scan_codec import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.engine.model.outcomes import RunRecord
     from outbox_core.engine.store.store import Store
     from outbox_core.tasks.scan import TaskScan
 
 _MAX_ERROR_GROUPS = 2_000
+_NEWEST_FIRST = [("created_at", -1), ("seq", -1)]
+_RUN_FIELDS = ["bot_id", "started_at", "finished_at", "result", "error"]
 _T = TypeVar("_T")
 
 OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consumer_cursors", "schedules": "schedules"}
@@ -94,7 +95,17 @@ class MongoSearch:
 
         Examines only those that it returns. Returns None until its indexes are built.
         """
-        return read_recent_launches(self._database, sub_id, tenant_id, limit)
+        of_tenant = {} if tenant_id is None else {"tenant_id": tenant_id}
+        index = "launches" if tenant_id is None else "launches_by_tenant"
+        query = {"kind": LAUNCH, "sub_id": sub_id, **of_tenant}
+        with UnlessIndexIsPending(), translated():
+            found = raw(self._database[EFFECTS]).find(query, sort=_NEWEST_FIRST, hint=index).limit(limit)
+            launches = [StoredEffect(readable(document)) for document in found]
+            ids = [launch.effect_id for launch in launches]
+            records = self._database[RUNS].find({"_id": {"$in": ids}, **of_tenant}, _RUN_FIELDS, hint=BY_ID)
+            runs = {record["_id"]: _run_record(record) for record in records}
+            return [(launch, runs.get(launch.effect_id)) for launch in launches]
+        return None
 
     def extent(self, scan: TaskScan, size: int) -> ScanExtent:
         """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
@@ -280,6 +291,21 @@ def _with_best_index(part: TaskScan, read: Callable[[TaskScan], _T]) -> _T:
         return read(part)
     with translated():
         return read(replace(part, index_pending=True))
+
+
+def _run_record(document: Mapping[str, Any]) -> RunRecord | None:
+    started_at = stored_time(document, "started_at")
+    finished_at = stored_time(document, "finished_at")
+    if started_at is None or finished_at is None:
+        return None
+    return RunRecord(
+        bot_id=stored_text(document, "bot_id"),
+        args={},
+        started_at=started_at,
+        finished_at=finished_at,
+        result=document.get("result"),
+        error=stored_text(document, "error") or None,
+    )
 
 
 def _error_count(group: Mapping[str, Any]) -> ErrorCount:

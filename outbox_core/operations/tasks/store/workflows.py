@@ -37,11 +37,6 @@ class MongoWorkflows:
         with translated():
             return list(self._database[collection].find(query, _only(fields), hint=hint, limit=limit))
 
-    def _newest(self, query: Mapping[str, Any], fields: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
-        with translated():
-            found = self._database[EFFECTS].find(query, _only(fields), hint="related", limit=limit)
-            return list(found.sort("created_at", -1))
-
     def tasks(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
         """Return fields of the tasks with these ids."""
         query = {"event_id": {"$in": list(task_ids)}, "kind": TASK, **_of(tenant_id)}
@@ -99,9 +94,11 @@ class MongoWorkflows:
     ) -> Sequence[StoredEffect]:
         """Return fields of tasks that have one of these keys in `related`. For a few keys, the newest come first."""
         query = {"related": {"$in": list(keys)}, **_of(tenant_id)}
-        if len(keys) <= _MAX_MERGED_KEYS:
-            return list(map(StoredEffect, self._newest(query, fields, limit)))
-        return list(map(StoredEffect, self._find(EFFECTS, query, fields, "related", limit)))
+        with translated():
+            found = self._database[EFFECTS].find(query, _only(fields), hint="related", limit=limit)
+            if len(keys) <= _MAX_MERGED_KEYS:
+                found = found.sort("created_at", -1)
+            return list(map(StoredEffect, found))
 
     def chords(self, tenant_id: str, chord_ids: Sequence[str], fields: Sequence[str]) -> Sequence[Mapping[str, Any]]:
         """Return fields of the chords with these ids."""
