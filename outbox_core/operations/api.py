@@ -269,21 +269,12 @@ class OperatorMethods(Wiring):
     ) -> SettleReport:
         """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
         from outbox_core.engine.model.dead_letters import Settling
-        from outbox_core.operations.dead_letters import settle_letters
+        from outbox_core.operations.dead_letters import settle_letters, stopped_by
+        from outbox_core.operations.despite import with_despite
 
-        return settle_letters(
-            self._letters,
-            self.runtime,
-            Settling.REPLAY,
-            letter_ids,
-            by=by,
-            why=why,
-            rate=rate,
-            from_start=from_start,
-            despite=despite,
-            dry_run=dry_run,
-            stopping=stopping,
-        )
+        request = replace(with_despite(_operator_request(self.runtime, by, why), despite), from_start=from_start)
+        runtime = stopped_by(stopping, self.runtime)
+        return settle_letters(self._letters, runtime, Settling.REPLAY, letter_ids, request, rate=rate, dry_run=dry_run)
 
     def discard_letters(
         self,
@@ -296,19 +287,11 @@ class OperatorMethods(Wiring):
     ) -> SettleReport:
         """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
         from outbox_core.engine.model.dead_letters import Settling
-        from outbox_core.operations.dead_letters import settle_letters
+        from outbox_core.operations.dead_letters import settle_letters, stopped_by
 
-        return settle_letters(
-            self._letters,
-            self.runtime,
-            Settling.DISCARD,
-            letter_ids,
-            by=by,
-            why=why,
-            rate=rate,
-            without_undo=without_undo,
-            stopping=stopping,
-        )
+        request = replace(_operator_request(self.runtime, by, why), without_undo=without_undo)
+        runtime = stopped_by(stopping, self.runtime)
+        return settle_letters(self._letters, runtime, Settling.DISCARD, letter_ids, request, rate=rate)
 
     def explain(  # noqa: PLR0913 - one keyword per kind of target
         self,

@@ -386,28 +386,20 @@ def _pages(store: LifecycleStore, runtime: Runtime, letters: DeadFilter, size: i
         after = page.next
 
 
-def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
+def settle_letters(
     store: LetterSource,
     runtime: Runtime,
     settling: Settling,
     letter_ids: Sequence[str],
+    request: OperatorRequest,
     *,
-    by: str,
-    why: str,
     rate: int,
-    from_start: bool = False,
-    despite: Sequence[str] = (),
-    without_undo: bool = False,
     dry_run: bool = False,
-    stopping: Callable[[], bool] | None = None,
 ) -> SettleReport:
     """Settle dead letters by id, across tenants. Those already settled count as `taken`.
 
     Raises LetterNotFoundError before writing anything.
     """
-    request = with_despite(operator_request(by, why, runtime.entropy.token()), despite)
-    request = replace(request, from_start=from_start, without_undo=without_undo)
-    runtime = stopped_by(stopping, runtime)
     limiter = RateLimiter(runtime, require_rate(rate))
     forbid_in_observer(f"{settling.value} dead letters")
     found = list({letter_id: whole_letter(store, letter_id) for letter_id in letter_ids}.values())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -39,6 +40,7 @@ from outbox_core.operations.dead_letters import (
     whole_letter,
 )
 from outbox_core.operations.replay import RateLimiter, rematch_event
+from outbox_core.outbox import Outbox
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.harness.base import ACME
@@ -485,7 +487,7 @@ def test_an_response_lost_while_an_event_is_matched_again_loses_and_doubles_noth
     assert (became.settled, became.rows) == (True, 0 if (call, when) == ("effects.materialize", When.AFTER) else 2)
     assert {"broken|s", "broken|t"} < rows_of(harness, ACME).keys()
     assert len(harness.raw("run_audit")) == 1
-    assert rematch_event(harness.acme, runtime, letter, OTHER).settled is False
+    assert rematch_event(harness.acme, runtime, letter, OTHER).settled == 0
     assert len(harness.raw("run_audit")) == 1
 
 
@@ -605,14 +607,10 @@ def test_named_dead_letters_are_settled_and_one_that_is_not_there_stops_all_befo
     delivery = delivery_letter_id("other", "cache", event_id)
     ids = ["acme|e1|s", delivery, "acme|e1|s"]
     with pytest.raises(LetterNotFoundError):
-        settle_letters(
-            as_observed(harness.store), runtime, REPLAY, [*ids, "acme|none|s"], by="ann", why="mended", rate=50
-        )
+        settle_letters(as_observed(harness.store), runtime, REPLAY, [*ids, "acme|none|s"], SAID, rate=50)
     assert harness.row("acme|e1|s")["state"] == "failed"
-    assert (
-        settle_letters(as_observed(harness.store), runtime, REPLAY, ids, by="ann", why="mended", rate=50).settled == 2
-    )
-    again = settle_letters(as_observed(harness.store), runtime, REPLAY, ids, by="ann", why="mended", rate=50)
+    assert settle_letters(as_observed(harness.store), runtime, REPLAY, ids, SAID, rate=50).settled == 2
+    again = settle_letters(as_observed(harness.store), runtime, REPLAY, ids, OTHER, rate=50)
     assert (again.settled, again.taken) == (0, 2)
     whole = whole_letter(as_observed(harness.store), "acme|e1|s")
     assert (whole.dead, whole.state, whole.letter.replays) == (False, "pending", 1)
@@ -649,14 +647,8 @@ def test_a_request_without_an_operator_and_a_reason_changes_nothing(harness: Har
     for settle_them in (letters.replay, letters.discard):
         with pytest.raises(InvalidInputError):
             settle_them(**{"by": "ann", "why": "mended", **wrong})
-    with pytest.raises(InvalidInputError):
-        settle_letters(
-            as_observed(harness.store),
-            runtime,
-            REPLAY,
-            ["acme|e1|s"],
-            **{"by": "ann", "why": "mended", "rate": 50, **wrong},
-        )
+    with closing(Outbox.local()) as outbox, pytest.raises(InvalidInputError):
+        outbox.replay_letters("acme|e1|s", **{"by": "ann", "why": "mended", **wrong})
     assert harness.row("acme|e1|s")["state"] == "failed"
 
 
