@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -92,7 +91,8 @@ def audit(  # noqa: PLR0913 - command options
     first_seq = 1 if first_seq is None else first_seq
     _check_repair_options(repair=repair, dry_run=dry_run, by=by, why=why)
     repairing = repair and not dry_run
-    results = _Results()
+    reports = []
+    unreadable = {}
     with opened() as outbox:
         run = partial(outbox.repair, by=by, why=why) if repairing else outbox.audit
         tenant_ids = outbox.tenants() if tenant is None else (tenant,)
@@ -102,38 +102,22 @@ def audit(  # noqa: PLR0913 - command options
                     report = run(tenant_id, tell=on_progress, first_seq=first_seq, last_seq=last_seq)
             except InvariantError as error:
                 # Continue with the remaining tenants.
-                results.unreadable[tenant_id] = str(error)
+                unreadable[tenant_id] = str(error)
                 say(f"outbox: {error}")
                 continue
-            results.reports.append(report)
+            reports.append(report)
             if not as_json:
                 _print(outbox, report, repaired=repairing)
+    proven = not unreadable and all(report.proven for report in reports)
+    consistent = not unreadable and all(report.consistent for report in reports)
     if as_json:
-        print_json(results.document())
+        tenants = [_report_document(report) for report in reports]
+        print_json({"proven": proven, "consistent": consistent, "unreadable": unreadable, "tenants": tenants})
     else:
-        _print_summary(results, repair=repair, dry_run=dry_run)
-    ctx.exit(Exit.OK if results.consistent else Exit.REFUSED)
-
-
-@dataclass
-class _Results:
-    """The audits of all tenants."""
-
-    reports: list[AuditReport] = field(default_factory=list)
-    unreadable: dict[str, str] = field(default_factory=dict)
-    """The error of each tenant that could not be audited."""
-
-    @property
-    def proven(self) -> bool:
-        return not self.unreadable and all(report.proven for report in self.reports)
-
-    @property
-    def consistent(self) -> bool:
-        return not self.unreadable and all(report.consistent for report in self.reports)
-
-    def document(self) -> dict[str, Any]:
-        tenants = [_report_document(report) for report in self.reports]
-        return {"proven": self.proven, "consistent": self.consistent, "unreadable": self.unreadable, "tenants": tenants}
+        _print_summary(reports, dry_run=dry_run)
+        if not reports and not unreadable:
+            say("no tenant has events yet")
+    ctx.exit(Exit.OK if consistent else Exit.REFUSED)
 
 
 def _check_repair_options(*, repair: bool, dry_run: bool, by: str, why: str) -> None:
@@ -143,21 +127,18 @@ def _check_repair_options(*, repair: bool, dry_run: bool, by: str, why: str) -> 
         raise InvalidInputError("--by and --why require --repair: only repairs are recorded in the audit log")
 
 
-def _print_summary(results: _Results, *, repair: bool, dry_run: bool) -> None:
-    _print_meanings(results.reports)
-    if repair:
-        _print_repair_summary(results.reports, dry_run=dry_run)
-    if not results.reports and not results.unreadable:
-        say("no tenant has events yet")
-
-
-def _print_meanings(reports: Sequence[AuditReport]) -> None:
+def _print_summary(reports: Sequence[AuditReport], *, dry_run: bool) -> None:
     of_numbers = sorted({name for report in reports for name in report.numbers})
     of_effects = sorted({name for report in reports for name in report.rows})
     if of_numbers or of_effects:
         rows = [(name, _MEANINGS.get(name) or skip_text(name)) for name in (*of_numbers, *of_effects)]
         echo("\nWhat the counts mean:")
         print_table(("count", "meaning"), rows, folds=("meaning",))
+    if dry_run:
+        missing = sum(report.found.get(Fault.ROW_MISSING, 0) for report in reports)
+        say(f"nothing was written; a repair would recreate and run {counted(missing, 'effect')}")
+    elif mended := sum(report.mended for report in reports):
+        say(f"{mended} effects were recreated and will run")
 
 
 def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
@@ -183,14 +164,6 @@ def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
         say(f"and {report.more} more findings: audit shorter ranges with --from and --to")
 
 
-def _print_repair_summary(reports: Sequence[AuditReport], *, dry_run: bool) -> None:
-    if dry_run:
-        missing = sum(report.found.get(Fault.ROW_MISSING, 0) for report in reports)
-        say(f"nothing was written; a repair would recreate and run {counted(missing, 'effect')}")
-    elif mended := sum(report.mended for report in reports):
-        say(f"{mended} effects were recreated and will run")
-
-
 def _proven(report: AuditReport) -> str:
     if not report.consistent:
         return "no"
@@ -210,13 +183,9 @@ def _line(finding: Finding, repair_result: str | None) -> str:
 
 
 def _report_document(report: AuditReport) -> Mapping[str, Any]:
-    summary = fields_of(report, ("proven", "consistent", "more"))
-    return {**fields_of(report), **summary, "findings": [_finding_document(finding) for finding in report.findings]}
-
-
-def _finding_document(finding: Finding) -> Mapping[str, Any]:
     names = ("fault", "first_seq", "last_seq", "effect_id", "event_id", "entry_id", "text", "to_do")
-    return {**fields_of(finding, names), "repairable": finding.owed is not None}
+    findings = [{**fields_of(finding, names), "repairable": finding.owed is not None} for finding in report.findings]
+    return {**fields_of(report), **fields_of(report, ("proven", "consistent", "more")), "findings": findings}
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from outbox_core.cli.output import fields_of
 from outbox_core.common.terminal import say
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
 
     from outbox_core.engine.model.dead_letters import SettleReport
     from outbox_core.engine.model.remains import Remains
@@ -47,10 +47,11 @@ def report_document(action: str, report: SettleReport, *, dry_run: bool) -> dict
     return {**counts, **fields_of(report, ("failures", "ended"))}
 
 
-def say_warnings(report: SettleReport) -> None:
-    """Print a report's warnings."""
+def say_warnings(report: SettleReport, said: Container[str] = ()) -> None:
+    """Print a report's warnings, except those that were already `said`."""
     for warning in report.warnings:
-        say(warning)
+        if warning not in said:
+            say(warning)
 
 
 def say_undos(report: SettleReport) -> None:

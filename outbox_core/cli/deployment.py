@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.opening import celery_app, load_handlers, mongo_database, opened
+from outbox_core.cli.opening import celery_app, load_handlers, opened
 from outbox_core.cli.options import json_option, required_audit_options
 from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.common.handlers import import_from_here
@@ -75,21 +75,18 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
             click.echo(outbox.postgres.schema_sql())
             return
         if shard:
-            require_router(mongo_database(outbox))
+            require_router(outbox.store.database)
         applied = [] if check else _apply(outbox)
         pending = list(outbox.pending_schema()) if check else []
         extra = {}
         if shard:
-            extra["sharded"] = shard_by_tenant(mongo_database(outbox))
+            extra["sharded"] = shard_by_tenant(outbox.store.database)
         if roles:
             extra |= _create_roles(outbox)
     if as_json:
         print_json({"applied": applied, "pending": pending, **extra})
-    elif check:
-        _print_migrations("missing", pending)
     else:
-        _print_migrations("applied", applied)
-        _print_extra(extra)
+        _print_schema("missing" if check else "applied", pending or applied, extra)
     ctx.exit(Exit.REFUSED if pending else Exit.OK)
 
 
@@ -113,7 +110,7 @@ def _showing_progress() -> Iterator[None]:
 
 def _apply(outbox: Outbox) -> list[str]:
     """Unlike a worker's start, also look for missing validators when no step is pending."""
-    applied = complete_schema(mongo_database(outbox)) if outbox.settings.uses_mongo else ()
+    applied = complete_schema(outbox.store.database) if outbox.settings.uses_mongo else ()
     migrated = outbox.postgres.maintenance.ensure_schema(strict=True) if outbox.settings.postgres_url else ()
     steps = [*applied, *migrated, *outbox.ensure_schema()]
     if app := celery_app():
@@ -124,21 +121,18 @@ def _apply(outbox: Outbox) -> list[str]:
 
 def _create_roles(outbox: Outbox) -> dict[str, list[str]]:
     """Return the output's fields: the roles that were created or, on Atlas, the commands that create them."""
-    created = ensure_roles(mongo_database(outbox))
+    created = ensure_roles(outbox.store.database)
     if created:
         return {"roles": created}
     commands = [atlas_command(outbox.settings.mongo_db, role) for role in ROLES]
     return {"roles": [], "atlas_commands": commands}
 
 
-def _print_migrations(label: str, names: list[str]) -> None:
+def _print_schema(label: str, names: list[str], extra: dict[str, list[str]]) -> None:
     if names:
         say(f"{label}: {counted(len(names), 'migration')}")
     else:
         say("the schema is up to date")
-
-
-def _print_extra(extra: dict[str, list[str]]) -> None:
     if extra.get("sharded"):
         say(f"sharded: {counted(len(extra['sharded']), 'collection')}")
     if extra.get("roles"):
@@ -165,7 +159,7 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
     with opened() as outbox:
         request = operator_request(by, why, outbox.runtime.entropy.token())
         load_handlers(outbox)
-        writer = MongoRestore(mongo_database(outbox))
+        writer = MongoRestore(outbox.store.database)
         counts = declare_restore(outbox.store, writer, outbox.runtime, request)
         has_events = uses_events(outbox)
     if as_json:

@@ -7,9 +7,15 @@ from itertools import accumulate
 import click
 
 from outbox_core.cli.bulk import confirm, progress_bar
-from outbox_core.cli.changing import REMAINS_HELP, remains_document, say_remains, without_postgres_option
+from outbox_core.cli.changing import (
+    REMAINS_HELP,
+    confirmation_options,
+    remains_document,
+    say_remains,
+    without_postgres_option,
+)
 from outbox_core.cli.opening import load_tasks, opened
-from outbox_core.cli.options import by_or_login_option, json_option, require_why
+from outbox_core.cli.options import json_option, require_why
 from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.operator_request import operator_request
@@ -18,10 +24,7 @@ from outbox_core.operations.erasing.tenant import TenantErasure
 
 @click.command("erase-tenant", short_help="Delete all of a tenant's data.", epilog=REMAINS_HELP)
 @click.argument("tenant")
-@click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
-@by_or_login_option
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
-@click.option("--dry-run", is_flag=True, help="Only count.")
+@confirmation_options
 @click.option("--abandon-chords", is_flag=True, help="Go ahead although a chord waits for a lost task.")
 @without_postgres_option
 @json_option

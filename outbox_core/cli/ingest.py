@@ -201,15 +201,11 @@ def _readable(file: Path) -> Iterator[BinaryIO]:
     try:
         stream = sys.stdin.buffer if str(file) == "-" else file.open("rb")
         if str(file) == "-" or not stream.seekable():
-            stream = _copied(stream)
+            copy = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - it is closed below
+            shutil.copyfileobj(stream, copy)
+            copy.seek(0)
+            stream = copy
     except OSError as error:
         raise InvalidInputError(f"{file} cannot be read: {error.strerror}") from error
     with stream:
         yield stream
-
-
-def _copied(stream: BinaryIO) -> BinaryIO:
-    copy = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - the caller closes it
-    shutil.copyfileobj(stream, copy)
-    copy.seek(0)
-    return copy

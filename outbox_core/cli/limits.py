@@ -84,8 +84,11 @@ def list_limits(*, as_json: bool, **part: Unpack[_Part]) -> None:
             for one in found
         )
         _print_uses(found, ("limit", "allows", "state", "running", started, "waiting"), rows)
-        _print_causes(found)
-        _print_busiest_keys([one for one in found if one.per_key and one.busiest])
+        if causes := [(one.name, cause) for one in found if (cause := one.waiting_for(found))]:
+            echo("")
+            print_table(("limit", "its calls wait for"), causes, folds=("its calls wait for",))
+        if keyed := [one for one in found if one.per_key and one.busiest]:
+            _print_busiest_keys(keyed)
     else:
         has_key = part["key"] is not None or part["key_digest"]
         divisions = filter(None, [part["tenant"] and "tenant", has_key and "key"])
@@ -100,20 +103,12 @@ def _print_uses(found: Sequence[LimitStatus], columns: Sequence[str], rows: Iter
     print_table(columns, (row[: len(columns)] for row in rows), folds=("allows", "state", "busiest"))
 
 
-def _print_causes(found: Sequence[LimitStatus]) -> None:
-    if rows := [(one.name, cause) for one in found if (cause := one.waiting_for(found))]:
-        echo("")
-        print_table(("limit", "its calls wait for"), rows, folds=("its calls wait for",))
-
-
 def _started(limit: LimitStatus) -> str:
     is_cut_short = limit.started_is_minimum and not limit.setting.whose
     return f"{limit.started}{'+' * is_cut_short}"
 
 
 def _print_busiest_keys(found: Sequence[LimitStatus]) -> None:
-    if not found:
-        return
     rows = [(one.name, use.setting.whose, *_use_cells(use)) for one in found for use in one.busiest[:_LISTED_KEYS]]
     echo("")
     _print_uses(found, ("limit", "busiest", "running", "waiting", "debt", "next start"), rows)

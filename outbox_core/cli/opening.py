@@ -27,8 +27,6 @@ from outbox_core.telemetry.logs import set_up_logs
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.observers.store.protocols import LifecycleDatabase
-
 
 @contextlib.contextmanager
 def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Outbox]:
@@ -46,7 +44,12 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
     pause_log.addFilter(_is_error)  # The command prints the same itself.
     try:
         if needs_schema:
-            _check_schema(outbox, outbox.lifecycle if lifecycle else outbox.main_database)
+            pending = outbox.schema_of(outbox.lifecycle if lifecycle else outbox.main_database).pending_schema()
+            if not background_steps().issuperset(pending):  # Commands are available whenever workers can run.
+                raise ConfigurationError(
+                    "the database schema is not up to date: run `outbox schema` first, "
+                    "or check that the OUTBOX_* variables name your workers' database"
+                )
         yield outbox
     except TransientError as error:
         if lacks_index(error):
@@ -55,15 +58,6 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
     finally:
         pause_log.removeFilter(_is_error)
         outbox.close()
-
-
-def _check_schema(outbox: Outbox, database: LifecycleDatabase) -> None:
-    """Commands are available whenever workers can run."""
-    if not background_steps().issuperset(outbox.schema_of(database).pending_schema()):
-        raise ConfigurationError(
-            "the database schema is not up to date: run `outbox schema` first, "
-            "or check that the OUTBOX_* variables name your workers' database"
-        )
 
 
 def _is_error(record: logging.LogRecord) -> bool:
@@ -98,11 +92,8 @@ def apply_schema(environment: Mapping[str, str]) -> None:
     """Bring the schema of another environment's database up to date."""
     with _environment(environment):
         settings = load_settings()
-    outbox = Outbox.from_settings(settings)
-    try:
+    with contextlib.closing(Outbox.from_settings(settings)) as outbox:
         outbox.ensure_schema()
-    finally:
-        outbox.close()
 
 
 @contextlib.contextmanager
@@ -135,11 +126,6 @@ def load_handlers(outbox: Outbox) -> None:
     """Import the modules that a worker would: the app's tasks under `celery -A APP`, and OUTBOX_BOTS."""
     load_tasks()
     load_bots(outbox.settings.bots)
-
-
-def mongo_database(outbox: Outbox) -> Any:  # noqa: ANN401 - the driver's type
-    """Return the driver's database, for the commands that administer MongoDB itself."""
-    return outbox.store.database
 
 
 def subscription_tenant(outbox: Outbox, tenant: str | None, sub_id: str) -> str:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.opening import mongo_database, opened, subscription_tenant
+from outbox_core.cli.opening import opened, subscription_tenant
 from outbox_core.cli.options import (
     by_or_login_option,
     declared_or_tenant_option,
@@ -201,7 +201,7 @@ def _confirm_if_unknown(outbox: Outbox, scope: Scope, *, yes: bool) -> None:
     """Require confirmation of a name that nothing has, because a mistyped name would pause nothing."""
     if scope.kind not in {PauseKind.BOT, PauseKind.TENANT}:
         return
-    bots = bots_in_use(mongo_database(outbox)) if scope.kind is PauseKind.BOT else ()
+    bots = bots_in_use(outbox.store.database) if scope.kind is PauseKind.BOT else ()
     problem = unknown_scope(outbox.store, scope, bots)
     if not problem:
         return

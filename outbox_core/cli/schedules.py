@@ -19,9 +19,6 @@ from outbox_core.errors import DefinitiveError, InvalidInputError, ScheduleNotFo
 from outbox_core.tasks.periodic.store import MongoTaskSchedules
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from outbox_core.events.schedules import Schedule
     from outbox_core.outbox import Outbox
 
 _schedule_id = click.argument("schedule_id", metavar="ID")
@@ -92,16 +89,12 @@ def list_schedules(*, tenant: str | None, after: str, limit: int, as_json: bool)
     if next_after:
         say(f"for more, add {options_text(after=next_after)}")
     if found:
-        _print_event_schedules(found)
-
-
-def _print_event_schedules(found: Sequence[Schedule]) -> None:
-    missed = {True: "catch up", False: "latest"}
-    print_table(
-        ("schedule", "cron", "time zone", "type", "if missed", "last", "next"),
-        ((s.schedule_id, s.cron, s.timezone, s.type, missed[s.catch_up], s.last_at, s.next_at) for s in found),
-        folds=("schedule", "cron", "type"),
-    )
+        missed = {True: "catch up", False: "latest"}
+        print_table(
+            ("schedule", "cron", "time zone", "type", "if missed", "last", "next"),
+            ((s.schedule_id, s.cron, s.timezone, s.type, missed[s.catch_up], s.last_at, s.next_at) for s in found),
+            folds=("schedule", "cron", "type"),
+        )
 
 
 @tenant_command(schedules, "remove", any_tenant_option)

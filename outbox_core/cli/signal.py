@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from outbox_core.cli.bulk import confirm, ctrl_c, parse_rate, progress_bar
-from outbox_core.cli.changing import report_document, say_what_remains
+from outbox_core.cli.changing import report_document, say_warnings, say_what_remains
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import by_or_login_option, json_option, require_why
 from outbox_core.cli.output import counted, print_result
@@ -123,8 +123,7 @@ def _signal_many(filters: TaskFilter, name: str, value: object, options: _Option
     with opened() as outbox:
         send = partial(filters.query(outbox).signal, name, value, signal_id=options.signal_id, **request)
         report = counts = send(dry_run=True)
-        for warning in counts.warnings:
-            say(warning)
+        say_warnings(counts)
         report_unrelayed(outbox)
         if not counts.seen:
             filters.report_unknown(outbox)

@@ -134,7 +134,9 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
     """  # noqa: D301 - click's no-wrap marker
     allow_unknown_bot = given.pop("allow_unknown_bot")
     anyway = given.pop("anyway")
-    sub = _from_arguments(ctx, tenant, file, given)
+    if file is not None and _explicit_options(ctx, given):
+        raise click.UsageError("give the subscription either by --file or by ID and options, not both")
+    sub = _from_options(tenant, given) if file is None else _from_file(tenant, file)
     if not anyway:
         _require_reachable(sub)
     with opened() as outbox:
@@ -331,14 +333,6 @@ def _explicit_options(ctx: click.Context, given: Mapping[str, Any]) -> dict[str,
     """Return the options that were given on the command line."""
     source = click.core.ParameterSource.COMMANDLINE
     return {name: value for name, value in given.items() if ctx.get_parameter_source(name) is source}
-
-
-def _from_arguments(ctx: click.Context, tenant: str, file: Path | None, given: dict[str, Any]) -> Subscription:
-    if file is None:
-        return _from_options(tenant, given)
-    if _explicit_options(ctx, given):
-        raise click.UsageError("give the subscription either by --file or by ID and options, not both")
-    return _from_file(tenant, file)
 
 
 def _require_reachable(sub: Subscription) -> None:

@@ -8,12 +8,9 @@ from datetime import timedelta
 from math import ceil
 from typing import TYPE_CHECKING
 
-import click
-
 from outbox_core.cli.explain import action_text, step_lines
 from outbox_core.cli.options import options_text
 from outbox_core.cli.output import counted, echo, print_table
-from outbox_core.cli.workflow import workflow_lines
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.tags import tag_entries
 from outbox_core.common.terminal import say
@@ -34,7 +31,6 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.errors import ErrorGroups
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
-    from outbox_core.operations.tasks.workflow import WorkflowView
 
 _ALWAYS_COUNTED = (TaskState.WAITING, TaskState.RUNNING, TaskState.RETRYING, TaskState.FAILED)
 _ALSO_COUNTED = (TaskState.SCHEDULED, TaskState.SUSPENDED, TaskState.PAUSED)
@@ -54,9 +50,14 @@ def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue
         echo("Counting stopped early where a number ends in +.")
     alive = [worker for worker in workers if worker.alive]
     consuming = [worker for worker in alive if worker.queues]
-    _print_worker_counts(consuming, stopping=len(alive) - len(consuming))
-    if consuming:
-        _print_unconsumed_queues(summary.by_queue, consuming, default_queue)
+    processes = sum(worker.concurrency for worker in consuming)
+    capacity = f", running up to {counted(processes, 'task')}" if consuming else ""
+    echo(f"\n{counted(len(consuming), 'live worker')}{capacity}.")
+    if stopping := len(alive) - len(consuming):
+        echo(f"{counted(stopping, 'other worker')} shutting down, or without a queue.")
+    for queue in summary.by_queue:
+        if consuming and queue.waiting and not any(worker.consumes(queue.key) for worker in consuming):
+            echo(f"No worker consumes the queue {queue.key or default_queue}.")
 
 
 def _print_stored_counts(rows: Sequence[tuple[str, TaskFigures]], total: TaskFigures) -> None:
@@ -66,8 +67,9 @@ def _print_stored_counts(rows: Sequence[tuple[str, TaskFigures]], total: TaskFig
     states = [*_ALWAYS_COUNTED, *(state for state in _ALSO_COUNTED if getattr(total, state))]
     lines = []
     for label, figures in rows:
-        counts = [_count(figures, state) for state in states]
-        lines.append((label, *counts))
+        counts = [getattr(figures, state) for state in states]
+        more = "" if figures.exact else "+"
+        lines.append((label, *(f"{count:,}{more}" if count else "-" for count in counts)))
     print_table(("now", *states), lines)
 
 
@@ -76,38 +78,16 @@ def _print_recent_runs(rows: Sequence[tuple[str, TaskFigures]], minutes: int) ->
     for label, figures in rows:
         has_run = figures.succeeded or figures.errors or figures.run_p50 is not None
         if has_run:
-            lines.append((label, *_runs(figures)))
+            errors = f"{figures.errors:,}" if figures.errors else "-"
+            wait = _percentiles(figures.wait_p50, figures.wait_p95)
+            run = _percentiles(figures.run_p50, figures.run_p95)
+            lines.append((label, f"{figures.runs:,}", errors, wait, run, _chart(figures.chart)))
     if not lines:
         return
     echo("")
     period = f"last {span(timedelta(minutes=minutes))}"
     print_table((period, "runs", "errors", "wait", "run", "chart"), lines)
     echo("Wait and run times are the median and the 95th percentile.")
-
-
-def _print_worker_counts(consuming: Sequence[Worker], *, stopping: int) -> None:
-    processes = sum(worker.concurrency for worker in consuming)
-    capacity = f", running up to {counted(processes, 'task')}" if consuming else ""
-    echo(f"\n{counted(len(consuming), 'live worker')}{capacity}.")
-    if stopping:
-        echo(f"{counted(stopping, 'other worker')} shutting down, or without a queue.")
-
-
-def _print_unconsumed_queues(queues: Sequence[TaskFigures], workers: Sequence[Worker], default_queue: str) -> None:
-    for queue in queues:
-        if queue.waiting and not any(worker.consumes(queue.key) for worker in workers):
-            echo(f"No worker consumes the queue {queue.key or default_queue}.")
-
-
-def _count(figures: TaskFigures, state: TaskState) -> str:
-    count = getattr(figures, state)
-    return f"{count:,}{'' if figures.exact else '+'}" if count else "-"
-
-
-def _runs(figures: TaskFigures) -> tuple[str, ...]:
-    wait = _percentiles(figures.wait_p50, figures.wait_p95)
-    run = _percentiles(figures.run_p50, figures.run_p95)
-    return f"{figures.runs:,}", f"{figures.errors:,}" if figures.errors else "-", wait, run, _chart(figures.chart)
 
 
 def _percentiles(median: float | None, high: float | None) -> str:
@@ -263,11 +243,3 @@ def _moment(at: datetime | None, now: datetime) -> str:
         return ""
     distance = f"in {span(at - now)}" if at > now else f"{span(now - at)} ago"
     return f"{distance}, at {at:%Y-%m-%d %H:%M:%SZ}"
-
-
-def print_workflow(workflow: WorkflowView, task_id: str, *, first: bool) -> None:
-    """Print the chain, chord or workflow that an id belongs to."""
-    if not first:
-        click.echo()
-    for line in workflow_lines(workflow, task_id):
-        echo(line)
