@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
@@ -26,7 +27,7 @@ from outbox_core.operations.tasks.summary import task_metrics
 from outbox_core.operations.tasks.versions import exported_versions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator
 
     from prometheus_client.core import Metric
 
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.telemetry.metrics import Overview, RelayBacklog
 
-    Samples = Mapping[tuple[str, ...], float]
+    Figure = float | timedelta | Mapping[str, int] | Mapping[tuple[str, str], int]
 
 _log = logging.getLogger("outbox.metrics")
 _TICK_LATE = timedelta(seconds=15)
@@ -52,24 +53,24 @@ class Gauge:
     """The field of the overview that it shows."""
 
     documentation: str
-    labels: tuple[str, ...]
-    samples: Callable[[Overview], Samples]
+    labels: tuple[str, ...] = ()
+    figure: Callable[[Overview], Figure] | None = None
+    """Returns what it shows, if that is not the field as it is."""
+
+    def samples(self, overview: Overview) -> Iterator[tuple[tuple[str, ...], float]]:
+        """Yield the labels and the value of each sample. An age is in seconds."""
+        figure = self.figure(overview) if self.figure else getattr(overview, self.field)
+        by_labels: Mapping[Any, float | timedelta] = figure if isinstance(figure, Mapping) else {(): figure}
+        for key, value in by_labels.items():
+            labels = key if isinstance(key, tuple) else (key,)
+            yield labels, value.total_seconds() if isinstance(value, timedelta) else float(value)
 
 
-def _ages(ages: Mapping[str, timedelta]) -> Samples:
-    return {(name,): age.total_seconds() for name, age in ages.items()}
-
-
-def _counts(counts: Mapping[str, int]) -> Samples:
-    return {(name,): float(count) for name, count in counts.items()}
-
-
-def _effect_counts(overview: Overview) -> Samples:
+def _effect_counts(overview: Overview) -> Figure:
     """Include zero counts, because a missing series looks like an exporter outage."""
     states = (*UNFINISHED, State.FAILED)
     present = {state for state, _ in overview.rows}
-    samples: dict[tuple[str, ...], float] = {key: float(count) for key, count in overview.rows.items()}
-    return samples | {(state.value, REST): 0.0 for state in states if state.value not in present}
+    return dict(overview.rows) | {(state.value, REST): 0 for state in states if state.value not in present}
 
 
 GAUGES = (
@@ -85,21 +86,14 @@ GAUGES = (
         "oldest_due",
         "Seconds that the tenant's oldest due call has been waiting to run, if no key keeps it parked.",
         ("tenant",),
-        lambda overview: _ages(overview.oldest_due),
     ),
-    Gauge(
-        "outbox_due_tenants",
-        "due_tenants",
-        "Tenants with calls due to run.",
-        (),
-        lambda overview: {(): float(overview.due_tenants)},
-    ),
+    Gauge("outbox_due_tenants", "due_tenants", "Tenants with calls due to run."),
     Gauge(
         "outbox_due_effects",
         "due",
         "Calls that wait only for a worker, by queue. Excludes limited tasks and paused tenants.",
         ("queue",),
-        lambda overview: _counts({"": 0, **overview.due}),
+        lambda overview: {"": 0, **overview.due},
     ),
     Gauge(
         "outbox_wanted_processes",
@@ -107,113 +101,83 @@ GAUGES = (
         "Processes that a queue could use now: its running work, what could start within its limits, and one each "
         "for waiting events, SQL calls and schedules.",
         ("queue",),
-        lambda overview: _counts({"": 0, **overview.wanted}),
+        lambda overview: {"": 0, **overview.wanted},
     ),
     Gauge(
         "outbox_dead_letters",
         "dead",
         "Failed work that waits to be retried or cancelled, by kind.",
         ("kind",),
-        lambda overview: {(kind.value,): float(overview.dead.get(kind.value, 0)) for kind in LetterKind},
+        lambda overview: {kind.value: overview.dead.get(kind.value, 0) for kind in LetterKind},
     ),
     Gauge(
         "outbox_dead_letters_by_class",
         "dead_by_class",
         "Failed work that waits to be retried or cancelled, by error class.",
         ("error_class",),
-        lambda overview: _counts(overview.dead_by_class),
     ),
     Gauge(
         "outbox_undrained_events",
         "undrained",
         "Events not yet matched against subscriptions, counted by allocated sequence number.",
         ("tenant",),
-        lambda overview: _counts(overview.undrained) or {(REST,): 0.0},
+        lambda overview: overview.undrained or {REST: 0},
     ),
     Gauge(
         "outbox_oldest_undrained_seconds",
         "oldest_undrained",
         "Age of the tenant's oldest event not yet matched against subscriptions.",
         ("tenant",),
-        lambda overview: _ages(overview.oldest_undrained),
     ),
     Gauge(
-        "outbox_undrained_tenants",
-        "undrained_tenants",
-        "Tenants with events not yet matched against subscriptions.",
-        (),
-        lambda overview: {(): float(overview.undrained_tenants)},
+        "outbox_undrained_tenants", "undrained_tenants", "Tenants with events not yet matched against subscriptions."
     ),
     Gauge(
         "outbox_tick_overdue_seconds",
         "ticks_overdue",
         "Seconds that a periodic task is overdue. Grows if no worker runs it.",
         ("tick",),
-        lambda overview: _ages(overview.ticks_overdue),
     ),
     Gauge(
         "outbox_writes_refused",
         "writes_refused",
         "Whether MongoDB answers reads but takes no writes, so that workers can neither run calls nor report.",
-        (),
-        lambda overview: {(): float(overview.writes_refused)},
     ),
-    Gauge("outbox_paused", "paused", "Active pauses, by kind.", ("kind",), lambda overview: _counts(overview.paused)),
-    Gauge(
-        "outbox_oldest_pause_seconds",
-        "oldest_pause",
-        "Age of the oldest active pause.",
-        (),
-        lambda overview: {(): overview.oldest_pause.total_seconds()},
-    ),
+    Gauge("outbox_paused", "paused", "Active pauses, by kind.", ("kind",)),
+    Gauge("outbox_oldest_pause_seconds", "oldest_pause", "Age of the oldest active pause."),
     Gauge(
         "outbox_consumer_lag",
         "lags",
         "Lifecycle events that a consumer has not acknowledged.",
         ("tenant", "consumer"),
-        lambda overview: {key: float(lag) for key, lag in overview.lags.items()} or {(REST, REST): 0.0},
+        lambda overview: overview.lags or {(REST, REST): 0},
     ),
     Gauge(
         "outbox_consumer_waiting_seconds",
         "waiting",
         "Age of the oldest lifecycle event that a consumer has not acknowledged.",
         ("tenant", "consumer"),
-        lambda overview: {key: age.total_seconds() for key, age in overview.waiting.items()},
     ),
-    Gauge(
-        "outbox_consumers_stopped",
-        "consumers_stopped",
-        "Consumers stopped until an operator intervenes.",
-        (),
-        lambda overview: {(): float(overview.consumers_stopped)},
-    ),
-    Gauge(
-        "outbox_schema_steps_pending",
-        "schema_steps_pending",
-        "Schema migrations not yet applied.",
-        (),
-        lambda overview: {(): float(overview.schema_steps_pending)},
-    ),
+    Gauge("outbox_consumers_stopped", "consumers_stopped", "Consumers stopped until an operator intervenes."),
+    Gauge("outbox_schema_steps_pending", "schema_steps_pending", "Schema migrations not yet applied."),
     Gauge(
         "outbox_schedule_overdue_seconds",
         "schedules",
         "How long the most overdue schedule of a task has been due without a call.",
-        (),
-        lambda overview: {(): overview.schedules.overdue.total_seconds()},
+        figure=lambda overview: overview.schedules.overdue,
     ),
     Gauge(
         "outbox_schedules_failing",
         "schedules",
         "Schedules whose last two tasks have failed, or that cannot store their calls.",
-        (),
-        lambda overview: {(): float(overview.schedules.failing)},
+        figure=lambda overview: overview.schedules.failing,
     ),
     Gauge(
         "outbox_alarms",
         "alarms",
         "Active alarm conditions, by alarm.",
         ("alarm",),
-        lambda overview: {(alarm.value,): float(overview.alarms.get(alarm.value, 0)) for alarm in Alarm},
+        lambda overview: {alarm.value: overview.alarms.get(alarm.value, 0) for alarm in Alarm},
     ),
 )
 
@@ -234,7 +198,7 @@ def families(overview: Overview) -> Iterator[Metric]:
     """Yield every metric family, including those without samples. A figure that is unknown has no zero samples."""
     for gauge in GAUGES:
         family = GaugeMetricFamily(gauge.name, gauge.documentation, labels=gauge.labels)
-        for labels, value in gauge.samples(overview).items():
+        for labels, value in gauge.samples(overview):
             if value or gauge.field not in overview.unknown:
                 family.add_metric(labels, value)
         yield family
