@@ -241,7 +241,9 @@ class Supervisor:
             self.forget(process)
         with self._lock:
             if self._watchdog is not None:
-                self._stop_watchdog(self._watchdog)
+                if self._watchdog.stdin is not None:
+                    self._watchdog.stdin.close()
+                self._watchdog.wait()
                 self._watchdog = None
 
     def kill_all(self) -> None:
@@ -266,12 +268,6 @@ class Supervisor:
         if self._watchdog.stdin is None:
             raise EmbeddedServerError("the watchdog has no input pipe")
         return self._watchdog.stdin.fileno()
-
-    @staticmethod
-    def _stop_watchdog(watchdog: subprocess.Popen[bytes]) -> None:
-        if watchdog.stdin is not None:
-            watchdog.stdin.close()
-        watchdog.wait()
 
 
 def wait_for(condition: Callable[[], bool], within: timedelta) -> bool:

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Store
     from outbox_core.engine.telemetry.task_runs import RecentRuns
     from outbox_core.subscriptions.runtime import Runtime
-    from outbox_core.telemetry.metrics import Overview
 
 _MINUTES = 15
 _ASSUMED_RUN_S = 10.0
@@ -239,11 +238,3 @@ class _Estimate:
             busy = math.ceil(starts_per_s * recent.run.seconds / recent.run.buckets.total())
             return busy - self._by_limiter[limiter]
         return math.ceil(starts_per_s * _ASSUMED_RUN_S) - self._starting_by_limiter[limiter]
-
-
-def wanted_for_upkeep(overview: Overview) -> int:
-    """Count one process for each kind of work that waits for a worker, but is not yet an effect in any queue."""
-    has_events = bool(overview.oldest_undrained)
-    has_sql_calls = bool(overview.relay and overview.relay.rows)
-    has_lifecycle_events = len(overview.waiting) > overview.consumers_stopped
-    return has_events + has_sql_calls + has_lifecycle_events

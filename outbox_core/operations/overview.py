@@ -12,7 +12,7 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import OutboxError
-from outbox_core.operations.demand import wanted_for_upkeep, wanted_processes
+from outbox_core.operations.demand import wanted_processes
 from outbox_core.operations.schedules.reading import schedule_health
 from outbox_core.telemetry.metrics import CONSUMER_FIGURES, with_consumers
 
@@ -64,11 +64,14 @@ def _labelled(counts: Mapping[str, int], default_queue: Callable[[], str]) -> di
 
 
 def with_upkeep_demand(overview: Overview) -> Overview:
-    """Add the processes for events and SQL calls, which are wanted in the default queue."""
+    """Add one process to the default queue for each kind of work that waits for a worker, but is not yet an effect."""
     if "wanted" in overview.unknown:  # A small part of it would make an autoscaler stop workers.
         return overview
     wanted = Counter(overview.wanted)
-    if processes := wanted_for_upkeep(overview):
+    has_events = bool(overview.oldest_undrained)
+    has_sql_calls = bool(overview.relay and overview.relay.rows)
+    has_lifecycle_events = len(overview.waiting) > overview.consumers_stopped
+    if processes := has_events + has_sql_calls + has_lifecycle_events:
         wanted[""] += processes
     overview = replace(overview, wanted=dict(wanted))
     is_partial = "waiting" in overview.unknown or bool(overview.relay and overview.relay.error)

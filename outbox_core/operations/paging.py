@@ -3,26 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from outbox_core.operations.events.model import EventPage
     from outbox_core.operations.tasks.model import StoredTask, TaskPage
+    from outbox_core.operations.tasks.workflow.listing import WorkflowPage
 
 
-class _Page(Protocol):
-    """What the pages of tasks, workflows and events have in common."""
-
-    @property
-    def next_after(self) -> str: ...
-    @property
-    def looked(self) -> int: ...
-    @property
-    def stopped_early(self) -> bool: ...
-
-
-PageT = TypeVar("PageT", bound=_Page)
+PageT = TypeVar("PageT", bound="TaskPage | WorkflowPage | EventPage")
 RowT = TypeVar("RowT")
 
 

@@ -250,42 +250,33 @@ def environment_spans() -> OtelSpans:
     ConfigurationError for any other. Another invalid OTEL_* value is logged once, and disables tracing.
     """
     _exporters()
-    return OtelSpans(_own.get)
+    return OtelSpans(_provider)
 
 
 def flush_spans() -> None:
-    """Export the spans buffered in the outbox's own provider, waiting at most FLUSH_S."""
-    _own.flush()
+    """Export the spans buffered in the outbox's own provider, if this process has one, waiting at most FLUSH_S."""
+    _, flusher = _own.peek() or (None, None)
+    if flusher is not None:
+        flusher.flush()
 
 
-class _OwnProvider:
-    """This process's own provider, created on first use: its threads and sockets do not survive a fork."""
+def _provider() -> TracerProvider:
+    """Return the application's provider if it has set one, else this process's own."""
+    current = trace.get_tracer_provider()
+    if not isinstance(current, trace.ProxyTracerProvider) and not hasattr(current, _OURS):
+        return current
+    return _own.get()[0]
 
-    def __init__(self) -> None:
-        self._provider = PerProcess(self._create)
 
-    def get(self) -> TracerProvider:
-        """Return the application's provider if it has set one, else this process's own."""
-        current = trace.get_tracer_provider()
-        if not isinstance(current, trace.ProxyTracerProvider) and not hasattr(current, _OURS):
-            return current
-        return self._provider.get()[0]
-
-    def _create(self) -> tuple[TracerProvider, _Flusher | None]:
-        """Create the provider from the environment, or a no-op provider if that fails, since retrying cannot help."""
-        try:
-            provider = _provider_from_environment()
-            return provider, _Flusher(partial(_flush, provider))
-        except catchable() as error:  # Exporters may raise anything on invalid settings.
-            detail = bounded(f"{type(error).__name__}: {error}")
-            _log.warning("tracing is disabled in this process; check the OTEL_* variables and the exporter: %s", detail)
-            return trace.NoOpTracerProvider(), None
-
-    def flush(self) -> None:
-        """Flush the provider, if this process has created one."""
-        _, flusher = self._provider.peek() or (None, None)
-        if flusher is not None:
-            flusher.flush()
+def _create_provider() -> tuple[TracerProvider, _Flusher | None]:
+    """Create the provider from the environment, or a no-op provider if that fails, since retrying cannot help."""
+    try:
+        provider = _provider_from_environment()
+        return provider, _Flusher(partial(_flush, provider))
+    except catchable() as error:  # Exporters may raise anything on invalid settings.
+        detail = bounded(f"{type(error).__name__}: {error}")
+        _log.warning("tracing is disabled in this process; check the OTEL_* variables and the exporter: %s", detail)
+        return trace.NoOpTracerProvider(), None
 
 
 class _Flusher:
@@ -318,7 +309,9 @@ def _flush(own: SdkProvider) -> None:
         current.force_flush()
 
 
-_own = _OwnProvider()
+_own = PerProcess(_create_provider)
+"""This process's own provider, created on first use: its threads and sockets do not survive a fork."""
+
 atexit.register(flush_spans)
 
 

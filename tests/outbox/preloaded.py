@@ -90,7 +90,7 @@ def handles():
 
 def traces():
     os.environ["OTEL_TRACES_EXPORTER"] = "none"
-    assert len(set(together(otel._own.get))) == 1
+    assert len(set(together(otel._provider))) == 1
     otel.flush_spans()
 
 
