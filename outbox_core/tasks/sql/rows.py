@@ -14,7 +14,7 @@ from outbox_core.engine.keys.named import NAMED, named_field, read_named
 from outbox_core.engine.keys.staged import RELAY
 from outbox_core.engine.keys.unique import read_unique, unique_fields
 from outbox_core.engine.limits.charges import CHARGES, charge_fields, read_charges
-from outbox_core.engine.model.chunks import Chunk, distinct, is_large, packed, split, unpacked
+from outbox_core.engine.model.chunks import Chunk, distinct, packed, split, unpacked
 from outbox_core.engine.model.deadlines import Deadline
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
@@ -38,13 +38,12 @@ STORE_CHUNK = "outbox.store_chunk"
 FORMAT = 1
 
 UNDO_FORMAT = 3
-"""The format of calls of which one has an undo. Release 0.7.0 refuses it, because it would drop the undo."""
-
+"""The format that release 0.9.0 gives to a row with an undo. It is read like FORMAT."""
 
 MAX_ROW_BYTES = 10_000_000
 """The table's check constraint."""
 
-_SEARCHED = frozenset({"tenant_id", "task_id", "bot_id", "key", "unique", "large"})
+_SEARCHED = frozenset({"tenant_id", "task_id", "bot_id", "key", "unique"})
 _SQL_LIBRARIES = frozenset({"psycopg", "psycopg2", "psycopg_pool", "asyncpg", "sqlite3", "sqlalchemy", "django"})
 
 
@@ -145,7 +144,7 @@ def is_sql_transaction(within: object) -> bool:
 def encode_calls(tasks: Sequence[NewTask]) -> Iterator[str]:
     """Yield a row for each call, or one for all if they include a chord, which must be stored whole.
 
-    Their chunks come first, as calls of STORE_CHUNK, which the relay of an earlier release can pass on too.
+    Their chunks come first, as calls of STORE_CHUNK.
     """
     carriers = _chunk_calls(tasks)
     if not any(task.chord_write for task in tasks):
@@ -162,8 +161,7 @@ def encode_calls(tasks: Sequence[NewTask]) -> Iterator[str]:
 
 def encode_row(tasks: Sequence[NewTask], **fields: object) -> str:
     """Return one row with these calls, without their chunks."""
-    version = UNDO_FORMAT if any(task.undo for task in tasks) else FORMAT
-    return _payload(format=version, calls=[_call_fields(task) for task in tasks], **fields)
+    return _payload(calls=[_call_fields(task) for task in tasks], **fields)
 
 
 def _marks(tasks: Sequence[NewTask]) -> Iterator[dict[str, Any]]:
@@ -307,8 +305,6 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
     }
     if task.named:
         fields["marks"] = {"key": [_NAMED_MARK]}
-    if task.unique and task.unique.debounce is not None and is_large(task.message):
-        fields["large"] = {"unique": fields.pop("unique")}  # An earlier release would merge it into a small call.
     return {name: value for name, value in fields.items() if value}
 
 
@@ -359,7 +355,7 @@ def decode_calls(calls: list[dict[str, Any]], age: timedelta) -> list[NewTask]:
 
 def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
     """A countdown, a deadline and `expires` in seconds run from the call, not from the relay."""
-    fields = {**fields, **fields.get("large", {})}
+    fields = {**fields, **fields.get("large", {})}  # Release 0.9.0 stores the `unique` of a large call there.
     due = fields.get("due", 0)
     require_event_id(fields["task_id"], "task_id")
     return NewTask(

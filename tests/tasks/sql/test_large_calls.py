@@ -44,14 +44,16 @@ def test_such_a_chord_is_found_in_its_row_and_keeps_its_order(flows, connection,
     assert flows.ran("value") == [BIG, 1, "later"]
 
 
-def test_only_this_release_debounces_a_large_call(flows, connection, admin):
+def test_a_large_call_keeps_its_debounce_also_in_the_row_of_release_0_9(flows, connection, admin):
     flows._task("save", lambda _, page: flows.do(page), debounce=60, unique_key="page").apply_async(
         (BIG,), session=connection
     )
     connection.commit()
     (payload,) = admin.execute("SELECT payload FROM outbox.calls ORDER BY id DESC").fetchone()
-    assert "unique" not in json.loads(payload)["calls"][0]
-    assert decode_row(payload, timedelta(0))[0].unique.debounce == timedelta(seconds=60)
+    nested = json.loads(payload)
+    nested["calls"][0]["large"] = {"unique": nested["calls"][0].pop("unique")}
+    for row in (payload, json.dumps(nested)):
+        assert decode_row(row, timedelta(0))[0].unique.debounce == timedelta(seconds=60)
 
 
 def test_rows_that_an_earlier_release_relays_as_plain_calls_still_run(flows, connection, admin):

@@ -80,8 +80,11 @@ def test_a_row_carries_every_field():
     assert (decoded, decoded.trace, decoded.place.fields()) == (FULL, FULL.trace, FULL.place.fields())
 
 
-def test_only_a_row_with_an_undo_has_the_format_that_release_0_7_refuses():
-    assert [json.loads(row)["format"] for row in encode_calls([PLAIN, replace(PLAIN, undo="signature")])] == [1, 3]
+@pytest.mark.parametrize("version", [1, 3])
+def test_a_call_keeps_its_undo_in_both_formats(version):
+    call = replace(PLAIN, undo="signature")
+    (row,) = encode_calls([call])
+    assert decode_row(json.dumps({**json.loads(row), "format": version}), NOW) == [call]
 
 
 CALL = '"tenant_id":"acme","task_id":"t","bot_id":"add","message":"{}"'
