@@ -4,7 +4,6 @@ import re
 import subprocess
 import sys
 from dataclasses import replace
-from datetime import timedelta
 
 import pytest
 from celery import chain, chord, group
@@ -282,19 +281,11 @@ def test_finished_calls_keep_the_names_of_their_steps(shop):
     assert call_names(shop, result.id) == [("first", {"succeeded": 1}), ("first #2", {"succeeded": 2})]
 
 
-@pytest.mark.parametrize(("second_begins", "names"), [(20, ["first", "first #2"]), (1, ["step.call"] * 2)])
-def test_calls_that_the_last_release_has_ended_are_named_by_their_times(stored, second_begins, names):
+def test_a_call_whose_step_names_no_chord_is_shown_without_a_name(stored):
     result = two_calls(stored)
-    caller = stored.effects.find_one({"bot_id": "caller"})
-    for position, seconds in (("0", 0), ("2", second_begins)):
-        step = caller["steps"][position]
-        step["began"] = caller["created_at"] + timedelta(seconds=seconds)
-        step["at"] = step["began"] + timedelta(seconds=10)
-        members = re.findall(r'"([^"]+)"', stored.chords.find_one({"chord_id": step.pop("chord_id")})["shape"])
-        stored.effects.update_many({"event_id": {"$in": members}}, {"$set": {"created_at": step["began"]}})
-    stored.effects.replace_one({"_id": caller["_id"]}, caller)
+    stored.effects.update_one({"bot_id": "caller"}, {"$unset": {"steps.0.chord_id": ""}})
     found = sorted(call_names(stored, result.id), key=lambda call: call[1]["succeeded"])
-    assert [name for name, _counts in found] == names
+    assert found == [("step.call", {"succeeded": 1}), ("first #2", {"succeeded": 2})]
 
 
 def test_a_failed_call_is_named_in_the_view_and_its_text(shop):
