@@ -67,8 +67,8 @@ def explain(
     A task's finished steps, and the signals that no wait has taken, are shown with short, redacted values. A call with
     argsrepr or kwargsrepr shows none.
 
-    Events are explained using the subscriptions as they were at the time. If an older release processed the event, the
-    current subscriptions are used and the output says so.
+    Events are explained using the subscriptions as they were at the time. If those were not recorded, the current
+    subscriptions are used and the output says so.
 
     In JSON, "rules" are subscriptions, "rows" calls, "tries" attempts and "asked" operator actions.
 

@@ -1,8 +1,8 @@
 """Validate a call's tags, and convert them to the entries by which it is found.
 
 A call has the entry `user=42` for each tag, and also `^user=42` if it was given that tag rather than inheriting it.
-The entries travel as JSON text in the call's trace context, in which release 0.6.0 accepts only strings. When the call
-is stored, they are copied to an indexed field.
+The entries travel as JSON text in the call's trace context, which is a mapping of strings. When the call is stored,
+they are copied to an indexed field.
 """
 
 from __future__ import annotations

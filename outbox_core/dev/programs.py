@@ -208,7 +208,7 @@ def _copy(program: Path, copy: Path) -> Path:
 def _in_wheel(package: str, program: str) -> Path | None:
     """Locate a program in a wheel, on platforms for which no conda-forge build is pinned."""
     if _PLATFORM == "linux-x86_64":
-        return None  # Ignore a wheel that an earlier release installed.
+        return None  # This platform has a pinned build, so an installed wheel is ignored.
     try:
         spec = importlib.util.find_spec(package)
     except ModuleNotFoundError:

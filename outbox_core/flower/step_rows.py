@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.model import StoredTask
 
 _UNKNOWN_STEP = "after the last finished step"
-"""Where a task has failed outside its steps, or under release 0.5.0, which does not store the step."""
+"""Where a task has failed outside its steps, or in a step that was not stored with the failure."""
 
 
 class Retry(NamedTuple):

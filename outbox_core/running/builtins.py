@@ -17,7 +17,7 @@ Operators see them in listings under these names:
 - `outbox.forget_results` removes the results of erased tasks from a backend such as Redis.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
 - `outbox.store_calls` stores further members of a very wide group.
-- `outbox.store_chunk` stores a part of a large call that a worker of an earlier release has relayed.
+- `outbox.store_chunk` stores a part of a large call that a relay has stored as a task instead of as a chunk.
 - `outbox.unknown` stands in for a task that the worker lacks, to drop its revoked and expired calls.
 - `outbox.map`, `outbox.starmap` and `outbox.accumulate` are durable versions of Celery's tasks of those names.
 """

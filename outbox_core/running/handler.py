@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
 _LOCK_WAIT = timedelta(seconds=10)
 _CHUNK_WAIT = timedelta(minutes=10)
-"""The chunks of a call that an earlier release has relayed are stored by tasks, which may not have run yet."""
+"""How long a call waits for its chunks, which may be in calls of `outbox.store_chunk` that have not run yet."""
 
 _logger = logging.getLogger("outbox.run")
 

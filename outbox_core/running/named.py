@@ -78,7 +78,7 @@ class KeyGiver:
         return calls
 
     def _may_run_without_keys(self, worker: Worker) -> bool:
-        """Return whether a worker has an earlier release or version of a task, and so must keep its claims."""
+        """Return whether a worker has one of the tasks without its keys, and so must keep its claims."""
         is_own = worker.worker_id == self._run.job.worker
         return not is_own and not self._names.intersection(worker.tasks).issubset(worker.keyed)
 
@@ -179,7 +179,7 @@ def _fail(task: DurableTask, call: StoredEffect, reason: str) -> None:
 
 
 def report_unmarked(task: DurableTask, run: ClaimedTask, request: Mapping[str, Any]) -> None:
-    """Report a call that lacks a key, because an earlier release has stored it by name or the key is newer than it.
+    """Report a call that lacks a key, because it was stored by name without a mark, or the key is newer than it.
 
     The copy of an operator has no `origin`, and a sender that had the task has named the parameters.
     """

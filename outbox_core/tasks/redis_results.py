@@ -306,4 +306,4 @@ def _is_later(write: _Write, stored: Any) -> bool:
     with suppress(TypeError, ValueError):
         at = datetime.fromisoformat(str(stored.get("date_done") or stored.get(STORED_AT)))
         return at.replace(tzinfo=at.tzinfo or UTC) > write.at
-    return write.state not in states.READY_STATES  # An earlier release or an application has stored no time.
+    return write.state not in states.READY_STATES  # The stored state has no time, as when an application wrote it.

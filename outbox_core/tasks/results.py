@@ -61,7 +61,7 @@ _logger = logging.getLogger("outbox.results")
 _MAX_CHILDREN_BYTES = 3 * 1024 * 1024
 _MAX_RETURNED_BYTES = MAX_CALL_BYTES + _MAX_CHILDREN_BYTES
 _MAX_INLINE_CHARS = len(BASE64) + 4 * (MAX_TASK_RESULT_BYTES // 3 + 1)
-"""Earlier releases can read a result up to this length."""
+"""A longer result is stored in chunks."""
 
 _FIRST_POLL_S = 0.01
 _POLLS_PER_AGE = 8

@@ -195,8 +195,8 @@ def call_serializer(function: Callable[..., Any], *args: object, **options: obje
 def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
     """Return the fields of a request. Raises ContentDisallowed unless `accept_content` allows its format.
 
-    `serializer` is the task's. Earlier releases ran JSON calls whatever the app accepts, so those are refused only
-    if that serializer may be one that signs or encrypts.
+    `serializer` is the task's. Calls may have been stored as JSON whatever the app accepts, so those are refused
+    only if that serializer may be one that signs or encrypts.
     """
     request = read_fields(text, app)
     if ENCODED not in request and serializer in _UNSIGNED:
@@ -276,7 +276,7 @@ def require_shallow(*values: object) -> None:
 
 def without_object_ids(value: Any, within: tuple[int, ...] = ()) -> Any:
     """Return decoded arguments with each ObjectId as a string, which Celery's own serializer accepts."""
-    if id(value) in within or len(within) > MAX_ARGUMENT_DEPTH + 1:  # A pickled cycle, or an earlier release's call.
+    if id(value) in within or len(within) > MAX_ARGUMENT_DEPTH + 1:  # A pickled cycle, or a call stored too deep.
         return "..."
     if isinstance(value, _SCALARS):
         return value

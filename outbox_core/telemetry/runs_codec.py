@@ -1,7 +1,7 @@
 """The stored form of the statistics of tasks' runs.
 
 In `activity`, each minute has a document of counts and one of histograms. Each hour has the histograms again, so that a
-day is read from few of them. These documents have no `minute`, which hides them from earlier releases. In `counters`,
+day is read from few of them. These documents have no `minute`, which hides them from other charts. In `counters`,
 each name and queue has a document with its totals.
 """
 

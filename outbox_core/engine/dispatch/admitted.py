@@ -132,8 +132,8 @@ class AdmittedClaims:
 
         Two queues with several limits can each wait for the other, so frequent turns that `may_return` are delayed.
         """
-        if self._runtime.named_queue(turn.queue) == limit.queue:  # A worker of release 0.5.0 serves that form itself.
-            return
+        if self._runtime.named_queue(turn.queue) == limit.queue:
+            return  # A process without a default queue has stored the turn, and this worker's claims cannot take it.
         if StoredQueue.parse(turn.queue).name in self._pool.duties().queues:
             wait_s = turn.wait_s
             if may_return and not wait_s:

@@ -72,7 +72,7 @@ class ClosedQueues:
         return is_opened
 
     def _mark_divided(self, controls: Controls) -> None:
-        """Keep later polls from reading the overrides and holds that release 0.6.0 has stored for tenants."""
+        """Keep later polls from reading the tenants' overrides and holds that lack the field `limit`."""
         keys = [key for key in (*controls.overrides, *controls.holds) if limit_of(key) != key]
         if keys:
             self._store.limiters.mark_divided(keys[:_MARKED_PER_POLL])

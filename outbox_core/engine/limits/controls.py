@@ -51,7 +51,7 @@ class Override:
     why: str
     at: datetime
     replaced: Mapping[str, Any] = field(default_factory=dict)
-    """What the code had for each value when it was overridden. Release 0.5.0 did not store this."""
+    """What the code had for each value when it was overridden. It is empty if that was not stored."""
 
 
 @dataclass(frozen=True, slots=True)

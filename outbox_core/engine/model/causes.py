@@ -1,7 +1,7 @@
 """Record which event has caused a task or bot to publish further events and to call tasks.
 
 The cause is stored in the trace context, a mapping of strings that is copied to each new call and event. It therefore
-survives transactions and relays, including those of release 0.4.0, and needs no database command.
+survives transactions and relays, and needs no database command.
 
 A batch can have many causing events. So that its calls need not each list them all, they name the batch instead. Before
 the batch's first call or event is stored, one write records the batch in its events.

@@ -28,7 +28,7 @@ LARGE = "outbox_large"
 """The first field of an outline. It lists each moved value's field, its key in that field, and its chunks."""
 
 OUTLINED_ARGS = "outbox_args"
-"""The name of `args` in an outline. It differs so that an earlier release cannot use the placeholders as arguments."""
+"""The name of `args` in an outline. It differs so that the placeholders cannot be mistaken for arguments."""
 
 KEPT = "outbox_kept"
 """The field of an outline that lists the chunks of other calls, which are contained in one of its values."""

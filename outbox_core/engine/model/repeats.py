@@ -4,7 +4,7 @@ A launch is the effect that runs a bot or calls a task for an event. The last pa
 launch is named after its subscription, and a repeated one is named `SUBSCRIPTION#TOKEN`. Events record launches by
 these names.
 
-A repeated launch gives values to its run through its trace context, because earlier releases store that unchanged.
+A repeated launch gives values to its run through its trace context, which is stored unchanged.
 """
 
 from __future__ import annotations

@@ -166,7 +166,7 @@ class Reclaiming(EffectCollections):
         workers = list({stored_text(effect, "claimed_by") for effect in expired}.difference(stopped_workers))
         try:
             ends = decode_ends(self._find(WORKERS, {"_id": {"$in": workers}}, [ENDS], hint=BY_ID, lenient=True))
-        except AccessDeniedError:  # A role of an earlier release lacks this collection.
+        except AccessDeniedError:  # The user's role may lack this collection.
             return []
         return [
             effect["_id"]

@@ -166,7 +166,7 @@ class TaskEraser:
 
 
 def _is_fully_erased(task: StoredEffect) -> bool:
-    """Release 0.6.0 leaves a task's tags, and 0.7.0 its progress, so a task that has either is erased again."""
+    """Return whether a task is erased and has neither tags nor progress. One that has either is erased again."""
     return task.is_erased and task.tag_entries is None and not task.has_progress
 
 

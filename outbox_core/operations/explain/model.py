@@ -254,7 +254,7 @@ class StepSummary:
     """A finished step of a task. A failure is `caught` if the task continued after it.
 
     `value` is redacted JSON, which may be cut. It is "" if the step has none, if it is not stored as JSON, or if the
-    call has `argsrepr` or `kwargsrepr`. Steps that an earlier release stored have no `duration`.
+    call has `argsrepr` or `kwargsrepr`. A step whose start was not stored has no `duration`.
     A step `is_unreached` if a run need not meet it again. `note` says what the value of a
     `receive`, a reply or a start is, such as "signal 'add'".
     """

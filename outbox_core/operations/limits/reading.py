@@ -232,7 +232,7 @@ class KnownLimits:
 
     @cached_property
     def polled(self) -> Controls:
-        """The overrides and holds of whole limits, and those that release 0.6.0 has stored for tenants."""
+        """The overrides and holds of whole limits, and those of tenants that lack the field `limit`."""
         return self._store.limiters.controls()
 
     @cached_property

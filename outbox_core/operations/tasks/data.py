@@ -129,7 +129,7 @@ class DataChanger:
         return replace(report, settled=count, taken=len(rows) - count)
 
     def erase_again(self, tasks: Sequence[StoredEffect]) -> None:
-        """Remove what erased tasks may have left: their copies, and their output if release 0.6.0 has erased them."""
+        """Remove what erased tasks may have left: their copies and their output."""
         self.erase_copies(tasks)
         for tenant_id, own in by_tenant(tasks).items():
             self._store.tenant(tenant_id).part(MongoTenantTasks).erase_output(own)

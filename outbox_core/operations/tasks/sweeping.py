@@ -1,4 +1,4 @@
-"""Terminate the calls whose deadlines have passed, and start the undos that release 0.6.0 has not started.
+"""Terminate the calls whose deadlines have passed, and start the undos of calls that have ended without them.
 
 A call is terminated as by an operator, so it ends even if it is paused or its queue has no worker. Each transaction
 reads its tasks again. It therefore leaves alone a task that has meanwhile ended, or been run again with a new deadline,

@@ -139,7 +139,7 @@ def repair_undrained(store: Store, runtime: Runtime) -> int:
 
 def _sweep(check: Callable[[int], int], runtime: Runtime) -> None:
     deadline = runtime.clock.monotonic() + _SWEEP_S
-    with suppress(AccessDeniedError):  # A role of an earlier release cannot have stored any.
+    with suppress(AccessDeniedError):  # A role that lacks the collection cannot have stored anything in it.
         while check(_SWEEP_PAGE) == _SWEEP_PAGE:
             if runtime.stopping() or runtime.clock.monotonic() > deadline:
                 return

@@ -97,7 +97,7 @@ class DurableBackend(FailureHooks):
         return (function, tuple(original if one is type(self) else one for one in arguments), *rest)
 
     def decode(self, payload: Any) -> Any:
-        """Decode a stored result or error, whose pickle may name a module of an earlier release."""
+        """Decode a stored result or error, whose pickle may name a module that has moved."""
         with former_modules():
             return super().decode(payload)
 

@@ -18,4 +18,4 @@ class Signal:
     id: str
     """The sender's `signal_id`, or a random one."""
     sent_at: datetime | None
-    """None if release 0.8.0 or an earlier one stored it."""
+    """None if the signal was stored without a time."""

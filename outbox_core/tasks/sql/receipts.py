@@ -41,7 +41,7 @@ class Written(NamedTuple):
     result: str
     task_arguments: int | None
     own_arguments: int | None
-    """A hash is None if its writer had none, as in release 0.5.0."""
+    """A hash is None if its writer had none."""
     is_new: bool
     is_repeated: bool = False
     """Whether the receipt had the mark of this run."""

@@ -286,7 +286,7 @@ def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
 
 
 def _held_row(store: Store, call: NewTask) -> str | None:
-    """Return the row in a large call of `RELAY`, unless its chunks wait in tasks that an earlier release stored."""
+    """Return the row in a large call of `RELAY`, unless its chunks still wait in tasks of STORE_CHUNK."""
     if call.bot_id != RELAY or not is_large(call.message):
         return None
     ids = chunk_ids(call.message)

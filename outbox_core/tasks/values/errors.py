@@ -141,7 +141,7 @@ class _Encoder:
         self._hidden = hidden
 
     def error(self, error: BaseException, depth: int, added: Mapping[str, object] | None = None) -> str:
-        """`arguments` and `attributes` hold the `repr` of what is in `parts`, for earlier releases."""
+        """Encode an error. `arguments` and `attributes` list every value, with the `repr` of those in `parts`."""
         arguments = error.args
         attributes = {**vars(error), **(added or {})}
         if isinstance(error, OSError) and error.filename is not None:

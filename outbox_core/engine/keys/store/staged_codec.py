@@ -85,7 +85,7 @@ def relayed_update(*, has_own_key: bool) -> list[dict[str, Any]]:
     kept_ms = RELAYED_KEPT // timedelta(milliseconds=1)
     fields: dict[str, Any] = dict.fromkeys(_CALL_FIELDS, "$$REMOVE")
     fields |= {"bot_id": RELAY, "message": "", "expires_at": {"$add": [NOW, kept_ms]}}
-    if not has_own_key:  # The key needs no check, unless a worker of release 0.4.0 has passed it on.
+    if not has_own_key:  # The key needs no check, unless the staged work holds it.
         fields["key_changed"] = {"$cond": ["$key_held", True, "$$REMOVE"]}
     (ending,) = edge_update(RELAY_STAGED, TransitionValues(outcome=RELAYED))
     return [{"$set": ending["$set"] | fields}]

@@ -33,7 +33,7 @@ STARTED = (
     "may_have_run", "attempts", "retries", "waiting_since", "waits_for", "steps", "replacement", "has_undo",
     "undone_by", UNSHARED,
 )  # fmt: skip
-"""The fields that show that a waiting task has run before. Release 0.4.0 does not write `may_have_run`."""
+"""The fields that show that a waiting task has run before. Not every such task has `may_have_run`."""
 
 _REMOVED = object()
 """The value of a field that a merge removes."""

@@ -140,7 +140,7 @@ class UniqueKeys(RelativeWrites):
         for document in found:
             state = by_id[document["_id"]]
             state.receipts = stored_receipts(document)
-            # Release 0.3.0 does not write `newest`.
+            # A stored key may lack `newest`, or have receipts that were added without it.
             state.knows_newest = bool(state.receipts) and state.receipts[-1][1] == document.get("newest")
             state.tasks = [task for task in document["tasks"] if self._takes_calls(task, transaction)]
             for task in document["tasks"]:

@@ -34,8 +34,8 @@ def sweep_limits(store: Store, runtime: EngineRuntime, queues: Iterable[str]) ->
 
 
 def _free_stranded(store: Store, runtime: EngineRuntime, queue: str) -> None:
-    """Free the parked calls that no line would wake, as after a restore or a change by release 0.6.0."""
-    if not StoredQueue.parse(queue).key:  # Release 0.6.0 has revoked them, and removed only their queue's key.
+    """Free the parked calls that no line would wake, as after a restore."""
+    if not StoredQueue.parse(queue).key:  # Revoked calls that have lost their queue's key, but are still parked.
         store.lines.unpark(queue)
         return
     store.lines.wake_oldest(queue)

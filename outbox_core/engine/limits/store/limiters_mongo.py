@@ -149,7 +149,7 @@ class MongoLimiters:
             return codec.decode_controls(found.batch_size(len(ids) + 1))
 
     def mark_divided(self, keys: Collection[str]) -> None:
-        """Take the controls that release 0.6.0 has stored for these tenants' limiters out of `controls`."""
+        """Give the field `limit` to the controls of these tenants' limiters, which takes them out of `controls`."""
         marks = [
             UpdateMany({"_id": {"$in": [key, codec.OPERATED + key]}}, [{"$set": codec.divided_mark(key)}])
             for key in keys

@@ -80,7 +80,7 @@ class MongoLimitedCalls:
     def due_lines(self, queue: str, until: datetime, limit: int, paused: Collection[str] = ()) -> list[DueLine]:
         """Return the lines of a parked queue that have calls and are due by `until`, oldest first.
 
-        A queue without any line, as release 0.6.0 can leave one, counts as one due line, because it needs a sweep.
+        A queue without any line counts as one due line, because it needs a sweep.
         """
         of_queue = {"of_queue": str(StoredQueue.parse(queue).unparked)}
         tenants = {"$gt": "", "$nin": list(paused)}

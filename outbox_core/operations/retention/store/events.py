@@ -46,7 +46,7 @@ class MongoRetention:
         return tasks_to_review(self._database, now, limit, built_in)
 
     def remove_erased_progress(self) -> None:
-        """Remove the progress of the tasks that release 0.7.0 has erased."""
+        """Remove the progress of the erased tasks that still have one."""
         remove_erased_progress(self._database)
 
     def chords_to_review(self, now: datetime, limit: int) -> Mapping[str, Sequence[str]]:

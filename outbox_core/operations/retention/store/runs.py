@@ -69,7 +69,7 @@ class MongoRunRecords:
             "state": State.DONE.value,
             "outcome": ENQUEUED,
             "key_changed": {"$ne": True},
-            "consume_marked": {"$ne": True},  # If it were stored again, release 0.5.0 would remove the labels again.
+            "consume_marked": {"$ne": True},  # If it were stored again, it would lack this mark of its removed labels.
         }
         with translated():
             self._database[EFFECTS].update_many(query, [{"$set": {"expires_at": NOW}}], hint=BY_ID)

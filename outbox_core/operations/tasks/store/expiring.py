@@ -83,7 +83,7 @@ def tasks_to_review(database: Database[dict[str, Any]], now: datetime, limit: in
 
 
 def remove_erased_progress(database: Database[dict[str, Any]]) -> None:
-    """Remove the progress of the tasks that release 0.7.0 has erased."""
+    """Remove the progress of the erased tasks that still have one."""
     with UnlessIndexIsPending(), translated():
         database[EFFECTS].update_many(ERASED_WITH_PROGRESS, {"$unset": {"progress": ""}}, hint="erased_progress")
 

@@ -195,7 +195,7 @@ class Graph:
             if task.name != name or task.id in planned:
                 continue
             called = self.items.get(self._chord_of.get(task.id, ""), task)
-            follows_item = called.after == item.id or not called.placed  # An earlier release stored no places.
+            follows_item = called.after == item.id or not called.placed  # A stored call may have no place.
             follows_error = called.role == ERROR_LINK or item.state in _FAILED
             if follows_item and follows_error == (role == ERROR_LINK) and called not in self._links:
                 return called
