@@ -108,7 +108,7 @@ class _ReplayedSteps(StepLog):
         """The code after the end of the path may never have run, and may have side effects outside steps."""
         path = self.table.path
         with self.gate.lock:
-            if path.expected is None and (path.has_arrived or path.has_caught_up()):
+            if path.expected is None and (path.has_arrived or path.is_at_end()):
                 self.gate.changed.notify_all()
                 self.gate.requeue()
 
@@ -134,7 +134,7 @@ class Replay(Attempt):
         self._state.body_started = True
         steps: Any = self.steps()
         path = steps.table.path
-        if path.has_caught_up() or (path.is_free and path.expected is None):
+        if path.is_at_end():
             return ""
         try:
             with self._as_run():

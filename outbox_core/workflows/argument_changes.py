@@ -8,13 +8,15 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.caching import unlocked_property
 from outbox_core.engine.workflows.paths import step_label
-from outbox_core.tasks.values.hashing import by_name, is_nested, value_hashes
+from outbox_core.tasks.values.hashing import Given, by_name, is_nested, read_arguments, short_hash, value_hashes
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
 
     from outbox_core.engine.workflows.steps import StepKey, StoredStep, Workflow
     from outbox_core.tasks.values.hashing import Arguments
+
+_WHOLE_CHARS = 12
 
 
 def _differences(arguments: str, stored: str) -> dict[str, str]:
@@ -126,6 +128,7 @@ class MisplacedArguments:
 
     def __init__(self, workflow: Workflow, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         self._workflow = workflow
+        self._given = Given(None, args, kwargs)
         self._own = value_hashes(args, kwargs)
         self._unfinished = dict(workflow.unfinished_items)
         self.expects_misplaced = bool(workflow.unfinished_items or workflow.retry_arguments)
@@ -167,5 +170,8 @@ class MisplacedArguments:
     def note_retry(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Note the arguments with which the task is retried."""
         values = value_hashes(args, kwargs)
-        if changed := values - self._own:
-            self.retry_arguments = tuple(sorted(changed | values.intersection(self._workflow.retry_arguments)))
+        changed = values - self._own
+        whole = read_arguments(Given(None, args, kwargs))  # One argument may get the value that another one had.
+        if changed or whole != read_arguments(self._given):
+            earlier = values.intersection(self._workflow.retry_arguments)
+            self.retry_arguments = (*sorted(changed | earlier), short_hash(whole, _WHOLE_CHARS))

@@ -43,6 +43,7 @@ class ArgumentChecks:
         self._second_look = SecondLook(table.workflow)
         self._loops: dict[str, LoopArguments] = defaultdict(LoopArguments)
         self._growing = GrowingArguments()
+        self._met_since_acceptance = {name for name, _number in table.path.required}
 
     def read(self, key: StepKey, given: Given) -> Arguments:
         """Return the hashes of what a step is called with. A paged step has its own if its simple arguments match."""
@@ -104,7 +105,7 @@ class ArgumentChecks:
     def _is_ignored(self, name: str, arguments: Iterable[str]) -> bool:
         """Return whether the call ignores these arguments of a step, as it does once an operator has accepted them."""
         named = {(name, argument) for argument in arguments}
-        if self._table.workflow.changes_accepted:
+        if self._table.workflow.changes_accepted and name not in self._met_since_acceptance:
             self._second_look.fresh |= named
         return named <= self._second_look.fresh
 

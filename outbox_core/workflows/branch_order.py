@@ -86,7 +86,7 @@ class BranchOrder:
     def _finished_step_before(self, key: StepKey) -> StoredStep | None:
         """Return a finished step that the run has not met, if no run has reached the step `key`."""
         gate, path = self._gate, self._table.path
-        if self._has_waited or path.may_skip or gate.stopped or gate.refusal or gate.is_closed:
+        if self._has_waited or (path.may_skip and not path.required) or gate.stopped or gate.refusal or gate.is_closed:
             return None
         with gate.lock:
             is_new = not (key in self._table.steps or path.may_repeat(place_of_step(*key)))

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.copying import replaced
 from outbox_core.engine.model.outcomes import Suspended
-from outbox_core.engine.workflows.paths import NO_CHANGE, OpenWait, PathChange, place_of_step
+from outbox_core.engine.workflows.paths import NO_CHANGE, Exemption, OpenWait, PathChange, place_of_step
 from outbox_core.engine.workflows.steps import BODY, BRANCH, Wait, Workflow, wait_target
 from outbox_core.errors import InvalidInputError
 from outbox_core.workflows.gate import WAITS
@@ -44,8 +44,16 @@ class RunPath:
     def __init__(self, workflow: Workflow, claims: int, worker: str = "", *, allows_changes: bool = False) -> None:
         """The app `allows_changes` if it exempts the task from the check `workflow-changed`."""
         self.expected = self.resumed_from = _with_number(workflow)
-        self.is_free = workflow.changes_accepted or bool(workflow.retry_arguments and not workflow.open_wait)
+        is_current = workflow.exemption.retry_arguments == workflow.retry_arguments
+        self.exemption = workflow.exemption if is_current else Exemption(workflow.retry_arguments)
+        self._has_new_arguments = bool(workflow.retry_arguments) and not self.exemption.has_ended
+        self.is_free = workflow.changes_accepted or (self._has_new_arguments and not workflow.open_wait)
         """Whether the run may leave out finished steps, after an acceptance or a retry with new arguments."""
+        self._met = set(self.exemption.met)
+        self.required = {step.key: step for at, step in workflow.steps.items() if at in self._met}
+        """The steps ahead that even a free run must meet, because an earlier free run has."""
+        if allows_changes:
+            self.required.clear()
         self.may_skip = self.is_free or allows_changes
         """Whether a step that the run has gone past may be gone for good."""
         self._workflow = workflow
@@ -110,7 +118,8 @@ class RunPath:
         """Return whether a stored step is ahead of the run, and is not one that a correct run can leave out."""
         step = self._unreached.get(key)
         position = self._positions.get(key, math.inf)
-        if step is None or position in self._excused or (self.may_skip and position < self.last_reached):
+        is_skipped = self.may_skip and position < self.last_reached and key not in self.required
+        if step is None or position in self._excused or is_skipped:
             return False
         is_optional = step.in_handler and not self._handles_stored_error(key)
         if position < self._last_passed and (is_optional or step.runner == BRANCH or not step.has_result):
@@ -134,14 +143,19 @@ class RunPath:
 
         Only the steps of these `runners` count, because those of others may still come in parallel.
         """
-        ahead = () if self.is_free else (step for step in self._steps_ahead() if step.key != key)
+        steps = self.required if self.is_free else self._unreached
+        ahead = (step for step in steps.values() if step.key != key and self.must_meet(step.key))
         if not self.patches.unconfirmed:
             ahead = (step for step in ahead if step.has_result and step.runner in runners)
-        return next(iter(ahead), None)
+        return next(ahead, None)
 
     def has_caught_up(self) -> bool:
         """Return whether the run has met its open wait, and all the stored steps that count."""
         return self.expected is None and next(self._steps_ahead(), None) is None
+
+    def is_at_end(self) -> bool:
+        """Return whether the run has caught up, or is free to leave out the steps that remain."""
+        return (self.is_free and self.expected is None and self.step_ahead() is None) or self.has_caught_up()
 
     def has_passed_finished_steps(self) -> bool:
         """Return whether the run has met all the steps with a result that count."""
@@ -180,6 +194,7 @@ class RunPath:
         """Note that the run has reached a step. A new one in the body leaves the steps that did not count behind."""
         self._follows_stored_result = step.has_result
         self.patches.unconfirmed.clear()
+        self.required.pop(step.key, None)
         if self._unreached.pop(step.key, None) is not None and step.key in self._positions:
             self.last_reached = max(self.last_reached, self._positions[step.key])
         elif branch.is_body and not (self.expected or branch.has_others or self.may_repeat(place_of_step(*step.key))):
@@ -216,6 +231,8 @@ class RunPath:
 
     def note_finished(self, position: int, branch: Branch) -> None:
         """Note that a step has ended without an error. Only the body's steps are stored in the order of the code."""
+        if self.is_free:
+            self._met.add(position)
         if branch.is_body:
             self._last_passed = max(self._last_passed, position)
 
@@ -262,6 +279,10 @@ class RunPath:
         change = self._change()
         patches = (*change.patches, *(self.patches.after_work() if self.has_arrived else ()))
         change = replaced(change, patches=patches, unreached=None if unreached == stored else unreached)
+        if self._has_new_arguments or self._workflow.changes_accepted:
+            met = () if is_complete else tuple(sorted(self._met))
+            has_ended = is_complete or self._workflow.open_wait is not None
+            change = replaced(change, exemption=Exemption(self._workflow.retry_arguments, met, has_ended))
         if not is_complete:
             return change
         return replaced(

@@ -195,6 +195,7 @@ class PathChecks:
         else:
             self._fail(check, f"{what} before step {step.label!r}, which an earlier run has finished")
         self._path.is_free = True  # The app allows it.
+        self._path.required.clear()
 
     def _fail(self, check: Check, detail: str) -> None:
         if not self._findings.allows(check):

@@ -64,8 +64,11 @@ def _passed_position(log: StepLog) -> float:
     path = log.table.path
     if path.expected is not None or path.step_ahead() is not None:
         return -1
-    is_past = (path.has_arrived or log.writer.has_progressed) and not log.table.workflow.changes_accepted
-    return math.inf if is_past else path.last_reached
+    if log.table.workflow.changes_accepted:  # A step that was added since then may precede any of those calls.
+        return -1 if path.exemption.met else path.last_reached
+    if path.has_arrived or log.writer.has_progressed:
+        return math.inf
+    return path.last_reached if path.is_at_end() else -1
 
 
 def _send_in_step(log: StepLog, call: Outgoing[Any], step: StoredStep) -> Any:
@@ -90,7 +93,7 @@ def _check_new_call(log: StepLog, what: str, digest: str, *, is_repeated: bool) 
     """
     check = Check.CALL_OUTSIDE_STEP
     table, checks, findings = log.table, log.path_checks, log.findings
-    if findings.allows(check) or table.path.is_free:
+    if findings.allows(check) or (table.path.is_free and table.path.step_ahead() is None):
         return
     with log.gate.lock:
         if is_repeated:

@@ -262,6 +262,127 @@ def test_a_retry_with_new_arguments_may_take_another_path(timed, kit):
     assert (result.state, timed.ran("value")) == ("SUCCESS", [1, 2, 3])
 
 
+def test_a_retry_has_new_arguments_even_if_another_argument_had_their_value(timed, kit):
+    @timed.app.task(bind=True, shared=False)
+    def crawl(self, page, last):
+        self.step.run(f"page:{page}", timed.do, page)
+        if page < last:
+            raise self.retry(args=(page + 1, last), countdown=1)
+
+    results = [crawl.delay(1, 2), crawl.delay(3, 5)]
+    kit.run_to_the_end()
+    assert ([one.state for one in results], sorted(timed.ran("value"))) == (["SUCCESS"] * 2, [1, 2, 3, 4, 5])
+
+
+def start_paging(timed, kit, code):
+    """Start a task that has retried itself with new arguments, and has then failed in its last step."""
+    service = Service(timed)
+
+    def process(page=1):
+        step = service.task.step
+        service.do(step, f"page:{page}")
+        if page == 1:
+            raise service.task.retry(args=(2,), countdown=1)
+        service._code(step)
+
+    service.task.run = process
+    service.task.typing = False
+    start(service, "failure", code)
+    service.flows.broken.add("ship")
+    kit.run_for(10)
+    service.flows.broken.clear()
+    return service
+
+
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_new_arguments_excuse_only_the_steps_that_no_later_run_has_met(timed, kit, sleeps):
+    def code(name, step):
+        if sleeps:
+            step.sleep("pause", 1)
+        step.run(name, timed.do, name)
+        step.run("ship", timed.do, "ship")
+
+    service = start_paging(timed, kit, partial(code, "charge"))
+    service.release(partial(code, "pay"))
+    go_on(service, kit)
+    assert (service.state, service.done) == ("failed", ["page:1", "page:2", "charge"])
+    service.release(partial(code, "charge"))
+    go_on(service, kit)
+    assert (service.state, service.done[3:]) == ("succeeded", ["ship"])
+
+
+def test_new_arguments_excuse_no_call_after_the_next_wait(timed, kit):
+    def code(text, step):
+        step.sleep("pause", 1)
+        timed.value.delay(text)
+        step.run("ship", timed.do, "ship")
+
+    service = start_paging(timed, kit, partial(code, "mail"))
+    service.release(partial(code, "new mail"))
+    go_on(service, kit)
+    assert (service.state, service.done[2:]) == ("failed", ["mail"])
+
+
+def fail_again(service, kit, **options):
+    service.flows.broken.add("ship")
+    go_on(service, kit, **options)
+    service.flows.broken.clear()
+
+
+@pytest.mark.parametrize("way_out", ["rollback", "acceptance"])
+@pytest.mark.parametrize(
+    ("accepted", "second", "added"),
+    [("scan pay", "scan bill", "bill"), ("scan", "read", "read"), ("scan pay", "pay read", "read")],
+    ids=["finished since", "met since", "moved"],
+)
+def test_an_acceptance_does_not_cover_a_second_release(service, kit, cli, accepted, second, added, way_out):
+    start(service, "failure", partial(steps, service, "scan charge"))
+    service.release(partial(steps, service, accepted))
+    fail_again(service, kit, accept_changes=True)
+    done = list(service.done)
+    assert cli("tasks", "check", "--yes", "--json")["departures"] == []
+    service.release(partial(steps, service, second))
+    assert len(places(cli)) == 1
+    go_on(service, kit)
+    assert (service.state, service.done) == ("failed", done)
+    if way_out == "rollback":
+        service.release(partial(steps, service, accepted))
+    go_on(service, kit, accept_changes=way_out == "acceptance")
+    assert (service.state, service.done) == ("succeeded", [*done, *[added] * (way_out == "acceptance"), "ship"])
+
+
+@pytest.mark.parametrize(("items", "text"), [("bc", "hello"), ("ab", "bye")], ids=["loop", "call"])
+def test_an_acceptance_does_not_cover_the_arguments_of_a_second_release(service, kit, items, text):
+    def code(items, text, step):
+        service.flows.value.delay(text)
+        for item in items:
+            service.do(step, "mail", item)
+        service.do(step, "ship")
+
+    start(service, "failure", partial(code, "ab", "hello"))
+    fail_again(service, kit, accept_changes=True)
+    service.release(partial(code, items, text))
+    go_on(service, kit)
+    kit.run_for(10)
+    assert (service.state, sorted(service.done)) == ("failed", ["a", "b", "hello"])
+
+
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_a_retry_after_an_acceptance_does_not_repeat_the_call_after_a_renamed_step(service, kit, sleeps):
+    def code(name, step):
+        step.run(name, int)
+        service.flows.value.delay("charge")
+        if sleeps and name == "read":
+            step.sleep("pause", 1)
+        service.do(step, "ship")
+
+    start(service, "failure", partial(code, "scan"))
+    service.release(partial(code, "read"))
+    fail_again(service, kit, accept_changes=True)
+    go_on(service, kit)
+    assert (service.state, service.done) == ("succeeded", ["charge", "ship"])
+
+
 def test_a_cancelled_step_may_run_again_in_a_retry(timed, kit):
     service = Service(timed, is_async=True)
 

@@ -43,9 +43,9 @@ from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
 from outbox_core.engine.store.relatives import stop_marks
 from outbox_core.engine.store.transitions_codec import NOW, despite_update, edge_filter, edge_update, revoke_update
-from outbox_core.engine.workflows.paths import OPEN_WAIT, step_label
+from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import FailedSteps
-from outbox_core.engine.workflows.store.paths_codec import CHANGES_ACCEPTED
+from outbox_core.engine.workflows.store.paths_codec import ACCEPTANCE
 from outbox_core.engine.workflows.store.steps_codec import CONTINUED
 from outbox_core.errors import ContentionError
 from outbox_core.tasks.store.scan_codec import FAILED_BY_CHECK, STARTED
@@ -139,7 +139,7 @@ class Changes(EffectCollections):
             self._update_all({**unchanged, "tenant_id": self._tenants}, despite_update(), transaction)
         if request.accept_changes and request.called:
             stopped = {"_id": {"$in": list(request.called)}, "tenant_id": self._tenants, **FAILED_BY_CHECK}
-            self._update_all(stopped, [{"$set": {CHANGES_ACCEPTED: True, OPEN_WAIT: "$$REMOVE"}}], transaction)
+            self._update_all(stopped, [{"$set": ACCEPTANCE}], transaction)
         only = {**NO_DEAD_EVENTS, **_dead_lettered_by(upto)}
         return self._audited(transaction, effect_ids, AuditedChange(states.REPLAY, AUDIT_REPLAYED, request, only=only))
 
