@@ -16,10 +16,7 @@ from outbox_core.common.tracebacks import add_outer_frames
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.run.branches import current_branches
 from outbox_core.engine.workflows.paths import WITHOUT_STEPS
-from outbox_core.errors import (
-    ConfigurationError,
-    InvalidInputError,
-)
+from outbox_core.errors import ConfigurationError, InvalidInputError, StrictModeError
 from outbox_core.tasks.current import current_attempt, is_before_start
 from outbox_core.tasks.internals import wrap_inside_autoretry
 from outbox_core.tasks.origins import current_origin
@@ -198,7 +195,7 @@ class RunSteps:
         if not self.opens_before_body or self._may_have_steps:
             return None
         steps = self._new_log(None)
-        with suppress(Suspension):
+        with suppress(Suspension, StrictModeError):  # `finish` raises the latter again.
             steps.path_checks.leave_path(WITHOUT_STEPS)
             if step := steps.table.path.step_ahead():
                 steps.path_checks.stop(Check.WORKFLOW_CHANGED, f"it reached {WITHOUT_STEPS}", step)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding
 from outbox_core.errors import StrictModeError
 
 if TYPE_CHECKING:
-    from outbox_core.common.check_catalogue import Check
     from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.workflows.gate import RunGate
+
+_ACCEPTABLE = (Check.WORKFLOW_CHANGED, Check.STEP_NOT_REACHED, Check.STEP_ARGUMENTS_CHANGED, Check.CALL_OUTSIDE_STEP)
 
 
 class Findings:
@@ -21,6 +23,8 @@ class Findings:
         self._task_id = run.effect.task_id
         self._checks = run.runtime.checks
         self._gate = gate
+        self.has_stopped_run = False
+        """Whether the run fails for a check that an operator can override by accepting changes."""
 
     def allows(self, check: Check) -> bool:
         """Return whether the app exempts the task from a check."""
@@ -33,8 +37,9 @@ class Findings:
         try:
             self._checks.fail(check, name, f"task {name}: {detail}", example=self._task_id)
         except StrictModeError as error:
-            if gate.stopped is None or gate.is_waiting:  # Any other stop is not the task's doing.
-                gate.refusal = gate.refusal or error
+            if gate.refusal is None and (gate.stopped is None or gate.is_waiting):  # No other stop is the task's doing.
+                gate.refusal = error
+                self.has_stopped_run = check in _ACCEPTABLE
             raise
 
     def report(self, check: Check, what: str, *, fails: bool = False) -> None:

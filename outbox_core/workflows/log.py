@@ -407,7 +407,8 @@ class StepLog:
         change = table.path.change_at_end(is_complete=is_complete, after_error=after_error)
         change = self.gate.held or self.argument_checks.with_loops(change)
         version = self.version if table.has_only_begun and not is_complete else 0  # Nothing else shows that it began.
-        change = replaced(change, progress=self.progress.unstored(is_complete=is_complete), task_version=version)
+        progress = self.progress.unstored(is_complete=is_complete)
+        change = replaced(change, progress=progress, task_version=version, stopped=self.findings.has_stopped_run)
         return self.retries.with_counts(change, is_retry=is_retry)
 
     def take_errors(self) -> list[BaseException]:

@@ -4,9 +4,8 @@ from functools import partial
 
 import pytest
 
-from outbox_core import InvalidInputError, RetryLater
-from outbox_core.common.check_catalogue import Check
-from outbox_core.common.checks import Finding
+from outbox_core import InvalidInputError, StrictModeError
+from outbox_core.engine.model.workers import WorkerReport
 from tests.operations.rows import ids
 from tests.tasks.steps.releases import OPERATOR, Service
 
@@ -32,9 +31,14 @@ def fail_by_check(service):
     assert (service.state, "[step-not-reached:process]" in service.error) == ("failed", True)
 
 
-def leave_for_others(_step):
-    finding = Finding(Check.WORKFLOW_CHANGED, "process", "it has missed a step")
-    raise RetryLater(60, f"the call is left for other workers, because here {finding}")
+def leave_for_others(service, monkeypatch):
+    """Stop a retry as `fail_by_check` does, but beside another worker that has the task."""
+    service.start(partial(charge_then, service, lambda _: 1 / 0))
+    monkeypatch.setattr(service.outbox.tasks, "has_other_workers", True)
+    idle = {"queues": ["celery"], "default_queue": "celery", "pool": "solo", "concurrency": 1, "running": 0}
+    service.outbox.store.workers.record(WorkerReport(worker_id="other", name="other", tasks=["process"], **idle))
+    service.release(lambda _: "new")
+    service.change("retry")
 
 
 def stopped(service):
@@ -69,8 +73,10 @@ def test_a_call_is_no_longer_stopped_once_it_is_retried(service):
 
 @pytest.mark.parametrize("state", ["pending", "claimed"])
 @pytest.mark.parametrize(("task_ids", "terms"), [(["one"], {}), ([], {"stopped": True})])
-def test_run_accepts_a_call_that_is_left_for_other_workers_even_between_its_tries(service, state, task_ids, terms):
-    service.start(partial(charge_then, service, leave_for_others))
+def test_run_accepts_a_call_that_is_left_for_other_workers_even_between_its_tries(
+    service, monkeypatch, state, task_ids, terms
+):
+    leave_for_others(service, monkeypatch)
     assert stopped(service) == ["one"]
     assert "outbox tasks run one --accept-changes" in " ".join(service.outbox.task("one").reasons)
     service.edit({"$set": {"state": state, "not_before": service.row.created_at}})
@@ -78,7 +84,6 @@ def test_run_accepts_a_call_that_is_left_for_other_workers_even_between_its_trie
     end_the_try = lambda _: service.edit({"$set": {"state": "pending"}})  # noqa: E731
     assert query.change("run", **OPERATOR, accept_changes=True, progress=end_the_try).settled == 1
     assert stopped(service) == []
-    service.release(lambda _: "new")
     service.flows.work()
     assert service.state == "succeeded"
 
@@ -97,6 +102,30 @@ def test_accepting_a_callers_retry_continues_its_stopped_call(service):
     assert (flows.app.AsyncResult("caller").get(1), service.done) == ("new", ["charge"])
 
 
+def test_a_task_that_has_called_itself_is_not_stopped_with_that_call(service):
+    def code(name, step):
+        if service.task.request.id == "caller":
+            step.call("part", service.task.s().set(task_id="one"))
+        service.do(step, name)
+        raise ConnectionError
+
+    service.start(partial(code, "charge"), "caller")
+    service.release(partial(code, "pay"))
+    service.outbox.find_tasks("caller").change("retry", **OPERATOR)
+    service.flows.work()
+    assert (ids(service.outbox.find_tasks(state="failed")), stopped(service)) == (["caller", "one"], ["one"])
+
+
+def test_a_call_is_no_longer_stopped_once_it_fails_for_another_check(service):
+    def code(_step):
+        raise StrictModeError("another check")
+
+    fail_by_check(service)
+    service.release(code)
+    service.change("retry")
+    assert (service.state, stopped(service)) == ("failed", [])
+
+
 def test_changed_arguments_stop_a_call_too(service):
     def mail(items, step):
         for item in items:
@@ -108,7 +137,5 @@ def test_changed_arguments_stop_a_call_too(service):
     service.change("retry")
     service.resume()
     assert ("[step-arguments-changed:process]" in service.error, stopped(service)) == (True, ["one"])
-    service.edit({"$set": {"error_step": "mail"}})  # The check may fail while the task handles a step's error.
-    assert stopped(service) == ["one"]
     with pytest.raises(InvalidInputError, match="either task ids or a filter"):
         service.outbox.find_tasks("one", stopped=True)

@@ -15,17 +15,16 @@ from outbox_core.engine.model.stored import EVENT_FIELDS, OUTPUT_ENTRIES, OUTPUT
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.store.queues_codec import in_queue
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
-from outbox_core.engine.workflows.paths import OPEN_WAIT, split_label
+from outbox_core.engine.workflows.paths import OPEN_WAIT, STOPPED, split_label
 from outbox_core.engine.workflows.steps import SIGNAL_ENTITY, StepKind, wait_target
 from outbox_core.engine.workflows.store.paths_codec import (
-    CHANGES_ACCEPTED,
     HAS_CURRENT_WAIT,
     WITH_OPEN_WAIT,
     patch_field,
 )
 from outbox_core.engine.workflows.versions import STARTED_FIELDS, VERSION
-from outbox_core.errors import RetryLater, StrictModeError
-from outbox_core.tasks.scan import LATEST_ERRORS, MATCH, STOPPING_ERROR, UNKNOWN_PLACE
+from outbox_core.errors import RetryLater
+from outbox_core.tasks.scan import LATEST_ERRORS, MATCH, UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 from outbox_core.tasks.store.tag_indexes import TAG_INDEXES, tag_index, within_tag_index
 
@@ -52,15 +51,10 @@ _NOT_STARTED: dict[str, Any] = {field: {"$in": [None, "", [], {}]} for field in 
 STARTED = {"$or": [{"$nor": [_NOT_STARTED]}, HAS_CURRENT_WAIT]}
 """The tasks that have a `StoredEffect.version` or an open wait."""
 
-_ARE_TEXTS = {"$and": [{"$eq": [{"$type": field}, "string"]} for field in ("$last_error", "$bot_id")]}
-_WITHOUT_NAME = {"$replaceOne": {"input": "$last_error", "find": {"$concat": [":", "$bot_id", "]"]}, "replacement": ""}}
-_NAMES_ITSELF = {"$expr": {"$cond": [_ARE_TEXTS, {"$ne": [_WITHOUT_NAME, "$last_error"]}, False]}}
-_BY_CHECK = {"last_error": {"$regex": STOPPING_ERROR}, "$or": [{"error_step": None}, _NAMES_ITSELF]}
-FAILED_BY_CHECK = {"state": State.FAILED.value, "error_class": StrictModeError.__name__, "undone_by": None, **_BY_CHECK}
-_POSTPONED = {"error_class": RetryLater.__name__, "waiting_since": {"$exists": True}, CHANGES_ACCEPTED: None}
+FAILED_BY_CHECK = {"state": State.FAILED.value, STOPPED: True, "undone_by": None}
 _STOPPED: list[dict[str, Any]] = [
     {**_UNFINISHED, f"{OPEN_WAIT}.held_at": {"$gt": ""}, **HAS_CURRENT_WAIT},
-    {**_UNFINISHED, **_POSTPONED, **_BY_CHECK},
+    {**_UNFINISHED, STOPPED: True, "error_class": RetryLater.__name__, "waiting_since": {"$exists": True}},
     FAILED_BY_CHECK,
 ]
 """The alternatives that agree with `is_stopped`."""

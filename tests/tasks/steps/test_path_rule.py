@@ -98,7 +98,7 @@ def test_a_retry_fails_if_its_task_can_no_longer_have_steps(service, kit, monkey
     monkeypatch.setattr(service.task, "transactional", True)
     monkeypatch.setattr(service.task, "run", partial(service.flows.do, "charge and ship"))
     go_on(service, kit)
-    assert (service.state, service.done) == ("failed", ["charge"])
+    assert (service.state, service.done, service.outbox.task("one").task.stopped) == ("failed", ["charge"], True)
     if way_out == "rollback":
         monkeypatch.undo()
     go_on(service, kit, accept_changes=way_out == "acceptance")

@@ -46,7 +46,7 @@ _OUTLINE = (
 _DETAIL = (
     *_OUTLINE, "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
     "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at", "error_step", "open_wait",
-    "claims", "history", DEADLINE_AT,
+    "claims", "history", "stopped", DEADLINE_AT,
 )  # fmt: skip
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
