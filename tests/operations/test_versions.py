@@ -8,6 +8,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.operations.metrics.prometheus import exported, families
 from outbox_core.operations.tasks import versions
 from tests.operations.rows import DONE, FAILED, USER, given, ids, row
+from tests.tasks.steps.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T13")
 STEPS = {"steps": {"0": {"name": "charge", "kind": "run", "value": "1"}}}
@@ -141,3 +142,23 @@ def test_the_command_prints_both_tables_and_names_stay_text(app, cli):
     }
     assert "version 1" in " ".join(cli("tasks", "show", "one").split())
     assert "NAME=unasked" in cli("tasks", "list", "--patch", "fraud", code=2)
+
+
+@pytest.mark.parametrize("stop", ["cancel", "revoke"])
+def test_a_cancelled_call_counts_while_a_retry_of_its_caller_would_run_it_again(flows, stop):
+    def counts(**terms):
+        return {one.name: one.tasks for one in outbox.find_tasks(**terms).versions().versions}
+
+    service = Service(flows)
+    outbox = service.outbox
+    service.release(lambda step: step.wait_for("go"))
+    caller = flows._task("caller", lambda task: task.step.call("order", service.task.s().set(task_id="one")))
+    caller.apply_async(task_id="caller")
+    flows.work()
+    service.change("cancel") if stop == "cancel" else outbox.revoke("one")
+    flows.work()
+    assert (service.state, counts()) == ("cancelled", {"caller": 1, "process": 1})
+    assert (counts(name="process"), counts(name="caller"), counts(version=2)) == ({"process": 1}, {"caller": 1}, {})
+    assert ids(outbox.find_tasks(version=1, state="cancelled")) == ["one"]
+    outbox.find_tasks("caller").change("cancel", **OPERATOR)
+    assert counts() == {}

@@ -7,19 +7,23 @@ from dataclasses import dataclass, replace
 from heapq import nlargest
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.engine.model.states import State
 from outbox_core.engine.telemetry.task_runs import MAX_SERIES
+from outbox_core.engine.workflows.store.after_error import failed_calls
 from outbox_core.engine.workflows.versions import UNDECLARED
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
+from outbox_core.operations.tasks.reading import SEARCHED_ROWS
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.operations.tasks.summary import EXPORT_BUDGET
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.store.store import Store
+    from outbox_core.operations.tasks.reading import TaskReader
     from outbox_core.tasks.scan import PathCount
 
 _EXPORTED_WORKFLOWS = 25_000
@@ -57,6 +61,17 @@ def with_first_steps(scan: TaskScan, workers: Sequence[Worker]) -> TaskScan:
     names = sorted({name for worker in workers for name in worker.versions})
     old = {name: tuple(one.worker_id for one in workers if name not in one.versions) for name in names}
     return replace(scan, starting_first_version=tuple((name, ids) for name, ids in old.items() if ids))
+
+
+def count_cancelled_calls(reader: TaskReader, scan: TaskScan) -> Iterator[PathCount]:
+    """Count the cancelled tasks that would run again if their failed callers were retried."""
+    store = reader.store
+    states = (TaskState.FAILED,) if TaskState.FAILED in scan.states else ()
+    failed = TaskScan(now=scan.now, states=states, tenant_id=scan.tenant_id, only_started=True, with_set_aside=True)
+    for callers in reader.pages(failed, SEARCHED_ROWS):
+        calls = (call for caller in callers for call in failed_calls(store.tenant(caller.tenant_id), caller))
+        if ids := tuple(call.effect_id for call in calls if call.state == State.DONE):
+            yield from store.part(MongoSearch).count_paths(replace(scan, states=(TaskState.CANCELLED,), candidates=ids))
 
 
 def summarize(counts: Sequence[PathCount], workers: Sequence[Worker], scan: TaskScan) -> Versions:

@@ -42,8 +42,9 @@ _NOT_SUSPENDED = {"waits_for": {"$not": {"$gt": ""}}}
 _NOT_HELD = {f"{OPEN_WAIT}.held_at": {"$exists": False}}
 _NEVER_RUNS: list[dict[str, Any]] = [
     {"undone_by": {"$gt": ""}},
-    {"revoked": True, "state": {"$nin": [State.CLAIMED.value, State.FAILED.value]}},  # A retry lifts a revocation.
+    {"revoked": True, "state": {"$nin": [State.CLAIMED.value, State.FAILED.value, State.DONE.value]}},
 ]
+"""A retry lifts the revocation of a task that has failed or ended."""
 _RETRIED = [{"attempts": {"$gt": 0}}, {"retries": {"$gt": 0}}]
 _UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
 
@@ -274,6 +275,8 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
     if scan.failed_with_undo:
         without_undo = [{"has_undo": None}, {"without_undo": True}, {"error_class": RESTORED}]
         yield {"state": State.FAILED.value, "$or": without_undo}
+    if scan.with_set_aside:
+        yield {"set_aside": {"$exists": False}}
     if not scan.with_erased:
         yield {"erased": True, TAGS: {"$exists": False}}  # Release 0.6.0 leaves the tags of a task that it erases.
     if scan.workflows and scan_index(scan) != "tasks_in_workflows":
