@@ -440,14 +440,8 @@ class _OptionalWait:
         return self._function().__await__()
 
 
-def _steps_of(task: Any) -> Steps | AsyncSteps:
-    """Return a durable task's `step`. Raises ConfigurationError where its steps could not be stored."""
-    log = _log_of(task)
-    return AsyncSteps(log) if task.outbox_async else Steps(log)
-
-
 def _log_of(task: Any) -> StepLog | EagerLog:
-    """A task that another one calls as a function shares that one's steps."""
+    """Return a task's step log, or its caller's if it is called as a function. Raises ConfigurationError."""
     attempt = current_attempt.get()
     caller = calling_task(task.app) or (attempt.task if attempt else None)
     owner = task if task.transactional or caller is None else caller
@@ -542,4 +536,5 @@ class StepAttribute:
             return self
         if not is_durable(task) and getattr(current_attempt.get(), "task", None) is not task:
             raise _NoStepsError(f"task {task.name} has no steps, because it is not durable; give it base=DurableTask")
-        return _steps_of(task)
+        log = _log_of(task)
+        return AsyncSteps(log) if task.outbox_async else Steps(log)

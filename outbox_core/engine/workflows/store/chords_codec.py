@@ -31,10 +31,6 @@ if TYPE_CHECKING:
 
 CHORDS = "chords"
 
-# The values of a member's stored field `waiting`. Any other value also means that the member has ended.
-_NOT_ENDED = True
-_ENDED = False
-
 
 class ChordUpdate(NamedTuple):
     """An upsert of the document `key` or, if `key` is None, an update of every document of the chord."""
@@ -65,10 +61,10 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
             yield ChordUpdate(chord_id, own_key, {}, fields)
             for task_id in task_ids(shape):
                 key = chord_key(tenant_id, chord_id, task_id)
-                yield ChordUpdate(chord_id, key, {}, {"task_id": task_id, "member": True, "waiting": _NOT_ENDED})
+                yield ChordUpdate(chord_id, key, {}, {"task_id": task_id, "member": True, "waiting": True})
         case MemberAdded(_, task_id):
             values = {"task_id": task_id, "member": True, "added_at": now, "expires_at": None}
-            yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, task_id), values, {"waiting": _NOT_ENDED})
+            yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, task_id), values, {"waiting": True})
         case Part():
             # The upsert inserts only if the chord has expired, or if the member has not been added to it yet.
             on_insert = {"task_id": write.task_id, "expires_at": now + RUN_TTL}
@@ -85,9 +81,7 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
             yield ChordUpdate(chord_id, own_key, {"round": round_id}, {})
             for task_id in members:
                 key = chord_key(tenant_id, chord_id, task_id)
-                yield ChordUpdate(
-                    chord_id, key, {"waiting": _NOT_ENDED, "error": "", "reason": ""}, {"task_id": task_id}
-                )
+                yield ChordUpdate(chord_id, key, {"waiting": True, "error": "", "reason": ""}, {"task_id": task_id})
             yield ChordUpdate(chord_id, None, {"expires_at": None}, {})
         case ChordKept(_, keep):
             expires_earlier = {"expires_at": {"$lt": now + keep}}
@@ -99,11 +93,11 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
 def _part_values(part: Part) -> dict[str, Any]:
     if part.succeeded:
         values = {"succeeded": True, "value": part.value, "root_id": part.root_id, **chunk_fields(part.value)}
-        return {"waiting": _ENDED, **values}
+        return {"waiting": False, **values}
     if part.value:
-        return {"waiting": _ENDED, "error": part.value}
+        return {"waiting": False, "error": part.value}
     late = {"value": part.late_value, **chunk_fields(part.late_value)} if part.late_value else {}
-    return {"waiting": _ENDED, "reason": part.reason, **late}
+    return {"waiting": False, "reason": part.reason, **late}
 
 
 def decode_chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | None:
@@ -123,7 +117,7 @@ def _chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | Non
     original = set(task_ids(shape))
     added = [member for member in members if member["task_id"] not in original]
     added.sort(key=lambda member: member["added_at"])
-    ended = [member for member in members if member.get("waiting") is not _NOT_ENDED]
+    ended = [member for member in members if member.get("waiting") is not True]
     parts = {member["task_id"]: _part(chord_id, member) for member in ended}
     return Chord(own["body"], [*shape, *(member["task_id"] for member in added)], parts, decode_head(own))
 
