@@ -92,7 +92,7 @@ def _check_restarted(run: ClaimedTask, tasks: Sequence[StoredEffect]) -> None:
 
 
 def _is_changed(step: StoredStep, chord: Chord, digests: Sequence[str]) -> bool:
-    """A group is unchanged if it only leaves out members that have succeeded. Earlier releases stored no digests."""
+    """Return whether a call differs from its step's digests, if it has any. A group may omit successful members."""
     if not step.digests:
         return False
     needed = step.digests

@@ -7,7 +7,7 @@ A result is stored as pydantic's JSON, with notes of what that loses:
 - `made`: the values, by path, that a `default_factory` would make again, as `to_plain` has split them.
 - `fields_set`: entries of the fields to mark as set, those to mark as unset, and the paths of those models.
 
-Release 0.8.0 stored no notes.
+A stored result may have no notes.
 """
 
 from __future__ import annotations

@@ -335,7 +335,7 @@ class RunPath:
 
 
 def _with_number(workflow: Workflow) -> OpenWait | None:
-    """Return the open wait, unless its step is gone, as after a retry from the start by release 0.5.0."""
+    """Return the open wait with its step's number, which it may not record, or None if that step is gone."""
     wait = workflow.open_wait
     if wait is None:
         return None

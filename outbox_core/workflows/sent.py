@@ -54,7 +54,7 @@ _SENDING_METHODS = {"delay", "apply_async", "publish", "signal", "append"}
 _SENDING_METHODS |= {f"a{name}" for name in _SENDING_METHODS}
 
 _ANY_ARGUMENTS = "any"
-"""In place of the hash, for a call that an earlier release has made without a record."""
+"""In place of the hash, for a call that is assumed to have been made without a record."""
 _IN_TRANSACTION = "transaction"
 """In place of the hash, for a call that may have been rolled back. No call outside steps matches it."""
 _REFUSED = "refused"
@@ -99,7 +99,7 @@ class _Section:
     buffered: deque[tuple[TaskBlock | Answer, _Place, str, object]] = field(default_factory=deque)
     """The calls whose batch or `ask` may not have ended yet, each with its hash and its result."""
     has_assumed: bool = False
-    """Whether a call was skipped on the assumption that an earlier release has made it."""
+    """Whether a call was skipped on the assumption that an earlier run has made it without a record."""
 
     def add(self, place: _Place, digest: str, result: str = "null") -> None:
         self.lines.write(f"{place.after} {place.in_handler:d} {place.what} {digest} {result}\n")
@@ -379,7 +379,7 @@ class SentCalls:
             self._followed.append((0, withdrawn))
 
     def assume_made(self, call: Outgoing[Any]) -> Any:
-        """Skip a call that an earlier release has probably made, and return a stand-in for its result."""
+        """Skip a call that precedes a wait without `follows_no_call`, and return a stand-in for its result."""
         result = call.restore(None)
         with self._lock:
             section = self._open_section()

@@ -46,7 +46,7 @@ class Undos:
         """The name of an undo that seems to follow its step, until that name is used again."""
         wait = table.workflow.open_wait
         self._adds_late_undos = wait is not None and not wait.follows_no_call
-        """Whether the call was under way before such undos were refused, so that refusing one now would strand it."""
+        """Whether an earlier run may have added such an undo unchecked, so that refusing it would strand the call."""
 
     @property
     def has_any(self) -> bool:

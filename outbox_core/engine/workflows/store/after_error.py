@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 def done_after_error(task: StoredEffect, forgotten: Collection[int] = ()) -> DoneAfter:
     """Return the steps that have followed a task's error, except those at the positions that a retry forgets.
 
-    A run that was killed has not listed them, and nor has release 0.6.0. The steps themselves then show what they can.
+    If the task does not list them, as after a run that was killed, the steps themselves show what they can. A list
+    can have the id of `call-outside-step` in place of a name, for a call that has no record.
     """
     dropped = set(map(str, forgotten))
     kept = [step for position, step in task.steps.items() if position not in dropped]
