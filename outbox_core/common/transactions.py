@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from contextlib import AbstractContextManager
 
 
@@ -30,20 +29,6 @@ class Transaction(Protocol):
 def is_in_memory(transaction: Transaction) -> bool:
     """Return whether a transaction's session and database are stand-ins, which applications do not get."""
     return getattr(transaction.session, "in_memory", False) is True
-
-
-class AsyncTransaction(Protocol):
-    """An open transaction that the outbox has started on an application's asynchronous client."""
-
-    @property
-    def session(self) -> Any:  # noqa: ANN401 - deliberately exposes the driver
-        """The driver's asynchronous session."""
-
-    async def commit(self, last_write: Callable[[Transaction], None], *, committed: Callable[[], None]) -> None:
-        """In a thread, call `last_write`, commit, and call `committed`. Raises as `Transaction.commit` does.
-
-        A cancellation waits for all three. If one has failed, its error is the cause of the CancelledError.
-        """
 
 
 class OwnTransactions(Protocol):

@@ -24,7 +24,7 @@ from outbox_core.workflows.unawaited import never_awaited, requiring_awaits
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.common.transactions import AsyncTransaction
+    from outbox_core.engine.mongo.transactions import AsyncMongoTransaction
     from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.workflows.log import StepLog
 
@@ -75,7 +75,7 @@ async def _call_body(
             return value
 
 
-async def _commit(log: StepLog | EagerLog, ended: StoredStep, transaction: AsyncTransaction) -> None:
+async def _commit(log: StepLog | EagerLog, ended: StoredStep, transaction: AsyncMongoTransaction) -> None:
     try:
         if isinstance(log, EagerLog):
             await transaction.commit(lambda _opened: None, committed=lambda: None)

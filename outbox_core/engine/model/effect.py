@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex
 
-from outbox_core.common.ids import ALL_TENANTS, dead_event_key, projection_key, task_key
+from outbox_core.common.ids import ALL_TENANTS, dead_event_key, is_text, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.common.tags import only_tags
@@ -150,7 +150,7 @@ class Attributes:
         strings = (self.source, self.type, self.action, self.subject, self.reason, self.run_id)
         more = (snapshot.state, snapshot.from_state, snapshot.repo, snapshot.author, snapshot.board, *snapshot.labels)
         text = "\0".join((*strings, *more))
-        if 6 * len(text) + 3 * len(snapshot.labels) + 233 > MAX_ATTRIBUTES_BYTES or not _is_unicode(text):
+        if 6 * len(text) + 3 * len(snapshot.labels) + 233 > MAX_ATTRIBUTES_BYTES or not is_text(text):
             require_json(self.document(), what, MAX_ATTRIBUTES_BYTES)
 
     @property
@@ -181,14 +181,6 @@ class Attributes:
 
 TASK_ATTRIBUTES = Attributes(source=TASK, type=TASK)
 """The attributes of every task."""
-
-
-def _is_unicode(text: str) -> bool:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
 
 
 def id_taken(task_id: str) -> str:

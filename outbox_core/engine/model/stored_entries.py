@@ -202,7 +202,7 @@ class StepEntry:
         return tuple(PageRange(*one) for one in entries if list(map(type, one)) == [str, int, int])
 
     chord_id = stored_field(stored_text, "chord_id")
-    """The chord of its `children`. Release 0.5.0 removes it when the call succeeds; earlier ones store none."""
+    """The chord of its `children`. It is "" if the step does not store one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from outbox_core.engine.mongo.documents import decode, raw
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import session_of
-from outbox_core.engine.store.audit_codec import audit_document, decode_audit
+from outbox_core.engine.store.audit_codec import AuditRecord, audit_document
 from outbox_core.engine.store.effects_codec import AUDIT
 from outbox_core.errors import ContentionError, InvalidInputError
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.operator_request import OperatorRequest
-    from outbox_core.engine.store.audit_codec import AuditRecord
     from outbox_core.engine.store.store import Tenant
 
 _AT_ONCE = 1_000
@@ -61,7 +60,7 @@ class MongoAuditLog:
         records = []
         for document in documents:
             with suppress(ValueError):
-                records.append(decode_audit(decode(document)))
+                records.append(AuditRecord.model_validate(decode(document)))
         return records
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
@@ -17,24 +16,10 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AuditRecord:
+class AuditRecord(StoredDocument):
     """What was done, to what, by whom and why. `subject` is a card, or a consumer; `detail` holds ids and counts."""
 
-    tenant_id: str
-    audit_id: str
-    code: str
-    subject: str
-    at: datetime
-    by: str = ""
-    why: str = ""
-    detail: Mapping[str, str | int]
-
-
-class AuditDocument(StoredDocument):
-    """An audit record in run_audit."""
-
-    id: str = Field(alias="_id")
+    audit_id: str = Field(alias="_id")
     tenant_id: str
     code: str
     subject: Text = ""
@@ -66,9 +51,3 @@ def audit_document(  # noqa: PLR0913 - one argument per stored field
         "why": why[:MAX_WHY_CHARS],
         "detail": dict(detail),
     }
-
-
-def decode_audit(document: dict[str, Any]) -> AuditRecord:
-    """Decode an audit record. Raises ValueError if it is malformed."""
-    values = dict(AuditDocument.model_validate(document))
-    return AuditRecord(audit_id=values.pop("id"), **values)

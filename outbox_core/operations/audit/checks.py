@@ -250,7 +250,7 @@ class LogAuditor:
             return _BatchResult(None, UNPROVEN, None if reported else Fault.RULES_MISSING, text)
         effects, skip = effects_for_event(event, index.candidates(event.attributes), frozenset(journaled.boards), {})
         if not skip and reason == MACHINE_CAUSED and event.attributes.reason in MACHINE_REASONS:
-            return _BatchResult((), reason)  # Up to release 0.3.0, these reasons applied to every source.
+            return _BatchResult((), reason)  # A journal may record this skip for an event of any source.
         if skip != reason:
             text = f"the journal records {reason or 'no'} skip for sequence {event.seq}; expected {skip or 'none'}"
             return _BatchResult(None, "", Fault.JOURNAL_ALTERED, text)

@@ -278,7 +278,7 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
     if scan.with_set_aside:
         yield {"set_aside": {"$exists": False}}
     if not scan.with_erased:
-        yield {"erased": True, TAGS: {"$exists": False}}  # Release 0.6.0 leaves the tags of a task that it erases.
+        yield {"erased": True, TAGS: {"$exists": False}}  # An erased task that still has tags must be erased again.
     if scan.workflows and scan_index(scan) != "tasks_in_workflows":
         yield {field: {"$exists": False} for field in _WORKFLOW_FIELDS}
     if TASK not in scan.kinds:

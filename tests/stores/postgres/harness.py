@@ -45,7 +45,7 @@ class PostgresHarness(Harness):
 
         def audit_rows(code=None):
             rows = query("SELECT * FROM OUTBOX.audit WHERE tenant_id = %(tenant)s ORDER BY audit_id DESC")
-            return [AuditRecord(**row) for row in rows if code in (None, row["code"])]
+            return [AuditRecord.model_construct(**row) for row in rows if code in (None, row["code"])]
 
         store.stream.append = append
         ports = {name: getattr(store, name) for name in store.__slots__}

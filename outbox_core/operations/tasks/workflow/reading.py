@@ -26,7 +26,6 @@ from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store
@@ -59,7 +58,7 @@ def read_workflow(store: Store, any_id: str, tenant_id: str | None) -> Records |
     tasks = reads.tasks(tenant_id, [any_id], fields)
     naming = reads.related_tasks(tenant_id, keys, fields, _FIRST_MATCHES)
     chords = reads.related_chords(tenant_id, keys, _CHORD, _FIRST_MATCHES)
-    if not (tasks or naming or chords):  # An earlier release's chord can be found only by its key.
+    if not (tasks or naming or chords):  # A chord that nothing names can be found only by its key.
         chords = reads.chords(tenant_id or DEFAULT_TENANT, [any_id], _CHORD)
     tenants = sorted({task.tenant_id for task in (*tasks, *naming)} | {stored_text(one, "tenant_id") for one in chords})
     if not tenants:
@@ -146,17 +145,6 @@ class Records:
             some = unread[start : start + _CALLERS_AT_ONCE]
             for task in self._reads.tasks(self.tenant_id, some, ("_id", "event_id", "steps", "set_aside")):
                 yield with_all_calls(self._store, task)
-
-    def read_starts(self, chord_ids: Sequence[str]) -> dict[str, datetime]:
-        """Return when the first stored member of each chord was called."""
-        firsts = {chord_id: self._first_member(chord_id) for chord_id in chord_ids}
-        fields = ("_id", "event_id", "created_at", "first_created_at")
-        tasks = self._reads.tasks(self.tenant_id, list(filter(None, firsts.values())), fields)
-        times = {task.task_id: task.first_created_at or task.created_at for task in tasks}
-        return {chord_id: time for chord_id, task_id in firsts.items() if (time := times.get(task_id))}
-
-    def _first_member(self, chord_id: str) -> str:
-        return next((task_id for task_id in self.members.get(chord_id, ()) if task_id in self.tasks), "")
 
     def _add_tasks(self, tasks: Iterable[StoredEffect]) -> None:
         for task in tasks:
@@ -317,7 +305,7 @@ class Records:
 
 
 def _place_in(task_id: str, options: Mapping[str, Any]) -> Place:
-    """Return the place that a message gives. A chord's member stores none, nor does an earlier release's call."""
+    """Return the place that a message gives. A chord's member stores none, and other calls may lack one too."""
     group, position = membership({"options": options})
     parent = id_in(options, "parent_id")
     if not group and id_in(options, "group_id"):  # A chord's body.

@@ -182,7 +182,7 @@ class Changes(EffectCollections):
             held = edge_filter(states.RELEASE, self._tenant, [match["_id"]], match["claim_id"])
             self._update_all(held, edge_update(states.RELEASE, TransitionValues()), transaction)
         cancelled = self.cancel_many(transaction, effect_ids, request)
-        # A result finds its match by this field, which release 0.4.0 does not store.
+        # A result finds its match by this field, which a stored match may lack.
         call_ids = [{"_id": one, "tenant_id": self._tenant, "call_id": call_id_of(one)} for one in cancelled]
         self._set_in(transaction, EFFECTS, call_ids)
         return cancelled
