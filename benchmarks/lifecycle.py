@@ -36,7 +36,7 @@ from outbox_core import LifecycleConsumer, Outbox
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
 from outbox_core.dev import celery_programs as programs
 from outbox_core.engine.mongo.client import DURABLE, connect
-from outbox_core.engine.pauses.store.pauses_codec import CURSORS
+from outbox_core.engine.pauses.store.pauses_mongo import CURSORS
 from outbox_core.observers.consumers import Start
 from outbox_core.observers.events import CARD_DELETED, LifecycleEvent, PriorStatus
 from outbox_core.observers.observers import Observer

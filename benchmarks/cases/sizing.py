@@ -17,7 +17,7 @@ from benchmarks.cases.backfill import wait_for
 from benchmarks.figures import number
 from benchmarks.outbox_stage import OutboxStage, outbox_stage
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.operations.health.storage import projected_events, projected_work
+from outbox_core.operations.health.checks import projected_events, projected_work
 from outbox_core.operations.health.store.storage import read_storage, size_of
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from outbox_core.events.transaction import retry_transaction, write_with_event
 from outbox_core.observers.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, PriorStatus
 from outbox_core.observers.observers import forbid_in_observer
 from outbox_core.observers.store.stream import MongoLifecycleStream
-from outbox_core.tasks.sending.unjoined import check_no_transaction
+from outbox_core.tasks.sending.joining import check_no_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

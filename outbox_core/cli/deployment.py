@@ -18,6 +18,7 @@ from outbox_core.common.terminal import Exit, say
 from outbox_core.engine.model.effect import RESTORED
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import ConfigurationError
+from outbox_core.operations.health.checks import CheckResult
 from outbox_core.operations.health.doctor import (
     LOAD_APP,
     START_BROKER,
@@ -26,7 +27,6 @@ from outbox_core.operations.health.doctor import (
     unconsumed_queues,
     uses_events,
 )
-from outbox_core.operations.health.results import CheckResult
 from outbox_core.operations.health.store.deployment import (
     ROLES,
     MongoRestore,

@@ -13,7 +13,7 @@ from outbox_core.common.handlers import import_from_here, load_bots
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT
-from outbox_core.engine.mongo.features import INDEX_PENDING, lacks_index
+from outbox_core.engine.mongo.client import INDEX_PENDING, lacks_index
 from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.outbox import Outbox

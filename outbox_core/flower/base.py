@@ -27,8 +27,8 @@ from outbox_core.common.scanning import showing_scans
 from outbox_core.common.terminal import login
 from outbox_core.common.times import as_time
 from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
+from outbox_core.engine.mongo.client import INDEX_PENDING, lacks_index
 from outbox_core.engine.mongo.errors import has_timed_out
-from outbox_core.engine.mongo.features import INDEX_PENDING, lacks_index
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError, UnreachableError
 from outbox_core.flower import display

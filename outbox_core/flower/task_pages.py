@@ -21,7 +21,7 @@ from outbox_core.flower.tag_filter import tags_in
 from outbox_core.flower.tree import current_counts
 from outbox_core.flower.workflow_pages import MAX_LIVE_MEMBERS, folded_workflow, tree_variables
 from outbox_core.operations.explain.history import wait_text
-from outbox_core.operations.explain.reasons import Fault
+from outbox_core.operations.explain.waiting import Fault
 from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.paging import tasks_by_key

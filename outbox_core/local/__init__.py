@@ -41,8 +41,7 @@ from outbox_core.settings import Settings
 from outbox_core.subscriptions.bots import Bot, registry
 from outbox_core.subscriptions.pausing import end_timed_pauses
 from outbox_core.subscriptions.runtime import Runtime
-from outbox_core.tasks.output.store.codec import OUTPUT
-from outbox_core.tasks.output.store.pages import MongoOutput
+from outbox_core.tasks.output.store.pages import OUTPUT, MongoOutput
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.sending.staged_calls import unblock_and_relay
 from outbox_core.telemetry.store import MongoMeters

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
     from outbox_core.subscriptions.runtime import Runtime
-    from outbox_core.tasks.store.effects.model import EffectPage
+    from outbox_core.tasks.store.effects.reading import EffectPage
     from outbox_core.telemetry.metrics import Activity, MetricsStore, Overview, RelayBacklog
 
 

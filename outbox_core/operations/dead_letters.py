@@ -39,7 +39,7 @@ from outbox_core.operations.masking import for_display
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
 from outbox_core.operations.tasks.changes import TaskAction
 from outbox_core.operations.tasks.reading import SEARCHED_ROWS, TaskReader
-from outbox_core.operations.tasks.undo_preview import preview_undos
+from outbox_core.operations.tasks.undos import preview_undos
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects

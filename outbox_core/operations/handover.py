@@ -22,8 +22,7 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 from outbox_core.operations.tasks.query import TaskQuery
-from outbox_core.subscriptions.backfill import give_events
-from outbox_core.subscriptions.backfill_launches import launch_ids_of
+from outbox_core.subscriptions.backfill import give_events, launch_ids_of
 from outbox_core.subscriptions.deliveries import Delivery, read_deliveries
 from outbox_core.subscriptions.moving import (
     WHY_CANCELLED,

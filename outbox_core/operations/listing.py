@@ -29,8 +29,7 @@ from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
-from outbox_core.tasks.store.effects.listing import FINISHED_AT
-from outbox_core.tasks.store.effects.model import MAX_SCANNED, EffectPage
+from outbox_core.tasks.store.effects.reading import FINISHED_AT, MAX_SCANNED, EffectPage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -9,7 +9,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.mongo.features import lacks_index
+from outbox_core.engine.mongo.client import lacks_index
 from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.demand import wanted_processes

@@ -38,7 +38,7 @@ from outbox_core.engine.model.outcomes import (
     overdue_text,
 )
 from outbox_core.engine.model.transactions import current_transaction
-from outbox_core.engine.run.coroutines import await_left_threads, current_body
+from outbox_core.engine.run.event_loop import await_left_threads, current_body
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.finality import Finality, finality_of
 from outbox_core.errors import (

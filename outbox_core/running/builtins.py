@@ -113,16 +113,15 @@ from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.redis_results import FIRST_RETRY_S, RedisResults
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.revoking.stopping import revoke_tasks, valid_task_ids
+from outbox_core.tasks.sending.broker import SENT_HEADERS, UNANSWERED, bounded_producer, with_producer
 from outbox_core.tasks.sending.calls import ChordResults
-from outbox_core.tasks.sending.producer import SENT_HEADERS, UNANSWERED, bounded_producer, with_producer
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.selection import can_run_stored, is_selected
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.sending.tags import holds_tags
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.shared_ids import writing_tenant
-from outbox_core.tasks.signals.delivering import InboxFullError, deliver_signal
-from outbox_core.tasks.signals.entities import send_to_entity
+from outbox_core.tasks.signals.delivering import InboxFullError, deliver_signal, send_to_entity
 from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
 from outbox_core.tasks.sql.rows import STORE_CHUNK, decode_calls
@@ -547,7 +546,7 @@ def _revoke_children(self: _OwnTask, *ids: str) -> None:
 
 def _undo(self: _OwnTask, task_id: str) -> None:
     """Call the undos of a task."""
-    from outbox_core.workflows.undo.calling import call_undos  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.workflows.undo_task import call_undos  # noqa: PLC0415 - a sender does not need it
 
     call_undos(self, task_id)
 

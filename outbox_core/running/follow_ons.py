@@ -37,6 +37,7 @@ from outbox_core.engine.workflows.ending import as_late_result, continuing, endi
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
+from outbox_core.tasks.canvas.limits import require_headers_fit
 from outbox_core.tasks.canvas.parts import load_results
 from outbox_core.tasks.canvas.shortening import shorter_message
 from outbox_core.tasks.canvas.signatures import (
@@ -46,7 +47,6 @@ from outbox_core.tasks.canvas.signatures import (
     inherit_scheduled_for,
     refuse_held_limit,
 )
-from outbox_core.tasks.canvas.width import require_headers_fit
 from outbox_core.tasks.output.streams import is_shared, positions_after, sharing_stream
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.joining import django_transaction

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
 from celery.app.task import Context
 
 from outbox_core.common.tracebacks import place_of
-from outbox_core.engine.run.coroutines import current_body
+from outbox_core.engine.run.event_loop import current_body
 from outbox_core.engine.run.replaying import end_replay
 from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.workflows.paths import WITHOUT_STEPS

@@ -19,9 +19,9 @@ from outbox_core.engine.workflows.paths import WITHOUT_STEPS
 from outbox_core.errors import ConfigurationError, InvalidInputError, StrictModeError
 from outbox_core.tasks.current import current_attempt, is_before_start
 from outbox_core.tasks.internals import wrap_inside_autoretry
-from outbox_core.tasks.origins import current_origin
 from outbox_core.tasks.output.writing import RunOutput
 from outbox_core.tasks.sql.uses import refusal_of
+from outbox_core.tasks.threads import current_origin
 from outbox_core.workflows.gate import Suspension
 from outbox_core.workflows.sending import send_once
 from outbox_core.workflows.sent import SentCalls, digest_of

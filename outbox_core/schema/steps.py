@@ -31,8 +31,8 @@ from outbox_core.engine.model.deadlines import DEADLINE_AT
 from outbox_core.engine.model.effect import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.states import LIVE, UNFINISHED, State
 from outbox_core.engine.model.workers import WORKER_TTL
+from outbox_core.engine.mongo.client import require_fit, required_features
 from outbox_core.engine.mongo.errors import REFUSALS, translated
-from outbox_core.engine.mongo.features import require_fit, required_features
 from outbox_core.engine.store.sweep_codec import MAY_NEED_UNDO, UNDO_CHECKED
 from outbox_core.observers.consumers import LetterState
 from outbox_core.schema.changes import SchemaChanges

@@ -27,8 +27,8 @@ from outbox_core.events.append import (
 from outbox_core.events.model import NewEvent, TenantEvent
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import TaskMethods
+from outbox_core.tasks.sending.joining import check_no_transaction
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, recorded_tenant, send_once
-from outbox_core.tasks.sending.unjoined import check_no_transaction
 from outbox_core.tasks.sql.rows import is_sql_session
 from outbox_core.tasks.threads import check_thread_tenant
 
@@ -99,7 +99,7 @@ class EventMethods(TaskMethods):
         with runtime.spans.append(tenant_id, [event]) as carrier:
             (event,) = traced([event], carrier)
             if event.attributes.run_id:
-                from outbox_core.subscriptions.run_ids import check_run_id  # noqa: PLC0415 - it loads the subscriptions
+                from outbox_core.subscriptions.notices import check_run_id  # noqa: PLC0415 - it loads the subscriptions
 
                 check_run_id(runtime, event)
             self._submit([TenantEvent(tenant_id, event)], session)

@@ -13,7 +13,7 @@ from outbox_core.engine.model.causes import caused_by_batch, current_cause, curr
 from outbox_core.engine.model.flow import DEFAULT_RETRIES, Placement
 from outbox_core.engine.model.outcomes import Crashed, Delivered, Rerouted
 from outbox_core.engine.run.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
-from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import run_coroutine
 from outbox_core.engine.run.running import (
     acting_for,
     assigned,

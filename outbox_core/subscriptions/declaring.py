@@ -22,11 +22,17 @@ from outbox_core.engine.pauses.scopes import holds
 from outbox_core.errors import AccessDeniedError, ContentionError, SubscriptionNotFoundError
 from outbox_core.events.store.model import Declaration, DeclarationState
 from outbox_core.events.subscriptions import CatchUp, Match, with_all_tenants
-from outbox_core.subscriptions.retiring import Deployment, Handover
+from outbox_core.subscriptions.retiring import (
+    Deployment,
+    Handover,
+    Succession,
+    overlapping,
+    predecessors_of,
+    was_succeeded,
+)
 from outbox_core.subscriptions.shared import shared_subscriptions
 from outbox_core.subscriptions.store.declarations import MongoDeclarations
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
-from outbox_core.subscriptions.succession import Succession, overlapping, predecessors_of, was_succeeded
 from outbox_core.subscriptions.versions import declared_by, reporting, versions_of, without
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from outbox_core.engine.model.matches import call_key_of
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, ENQUEUED, DropReason
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
-from outbox_core.subscriptions.drops import UNSUBSCRIBED
+from outbox_core.subscriptions.unsubscribed import UNSUBSCRIBED
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:

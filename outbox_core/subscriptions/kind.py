@@ -10,9 +10,8 @@ from outbox_core.engine.model import effect as effects
 from outbox_core.engine.model.outcomes import ENQUEUED, THIS_WORKER, Delivered, PassedOver
 from outbox_core.errors import TransientError
 from outbox_core.events.subscriptions import BOARD_MODE, Subscription
-from outbox_core.subscriptions.backfill_launches import record_backfilled
+from outbox_core.subscriptions.backfill import record_backfilled
 from outbox_core.subscriptions.batches import run_launches
-from outbox_core.subscriptions.drops import drop_of, record_drops
 from outbox_core.subscriptions.launching import (
     EventJob,
     ExecutionContext,
@@ -27,7 +26,7 @@ from outbox_core.subscriptions.launching import (
 )
 from outbox_core.subscriptions.ordered import is_ordered_launch, launch_in_order
 from outbox_core.subscriptions.projecting import check_projection, project_move
-from outbox_core.subscriptions.unsubscribed import apply_subscriptions
+from outbox_core.subscriptions.unsubscribed import apply_subscriptions, drop_of, record_drops
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -41,7 +41,7 @@ from outbox_core.engine.model.repeats import WEBHOOK_ID, LaunchName
 from outbox_core.engine.model.states import DONE
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.pauses.scopes import holds
-from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import run_coroutine
 from outbox_core.engine.run.running import (
     acting_for,
     assigned,
@@ -64,7 +64,7 @@ from outbox_core.events.model import Event, event_argument
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, is_for_predecessor, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
-from outbox_core.subscriptions.backfill_launches import awaits_bots_place, move_to_bots_place, next_placement
+from outbox_core.subscriptions.backfill import awaits_bots_place, move_to_bots_place, next_placement
 from outbox_core.subscriptions.bots import Run, launch_arguments
 from outbox_core.subscriptions.endpoints import EndpointGoneError, EndpointHolds, NotSent, PausedMeanwhile
 from outbox_core.subscriptions.matching import placement_of

@@ -1,22 +1,30 @@
-"""Tell operators about drained events that suggest a mistake: a type that nothing matches, a loop or a `run_id`."""
+"""Tell operators about events that suggest a mistake: a type that nothing matches, a loop or a `run_id`.
+
+An event's `run_id` can keep it from other subscribers than the one that has published it.
+"""
 
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.model.causes import MAX_DEPTH
+from outbox_core.common.check_catalogue import Check
+from outbox_core.engine.model.causes import MAX_DEPTH, read_cause
 from outbox_core.engine.model.effect import BOARD
 from outbox_core.engine.telemetry.meters import Alarm, Target, TargetKind
 from outbox_core.events.model import Event
-from outbox_core.subscriptions.run_ids import report_run_id
+from outbox_core.events.subscriptions import mismatch
 from outbox_core.tasks.display import one_line
+from outbox_core.tasks.registry import handlers_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
-    from outbox_core.events.model import LogEntry
+    from outbox_core.common.checks import Checks
+    from outbox_core.events.model import LogEntry, NewEvent
+    from outbox_core.events.subscriptions import Subscription
     from outbox_core.subscriptions.matching import MatchedEvents
     from outbox_core.subscriptions.runtime import Runtime
 
@@ -82,3 +90,27 @@ def _report_long_chain(runtime: Runtime, event: Event) -> None:
     runtime.meters.alarm(Alarm.LONG_EVENT_CHAIN, event.tenant_id, text, target)
     if runtime.log_throttle.is_time(f"long chain {event.tenant_id}", runtime.clock.monotonic()):
         _log.error("tenant %s: %s", event.tenant_id, text)
+
+
+def check_run_id(runtime: Runtime, event: NewEvent) -> None:
+    """Check an event with a `run_id` against the subscribers that this process has imported."""
+    handlers = handlers_of(runtime.tasks).values()
+    if detail := _missed(event, filter(None, (handler.declared for handler in handlers))):
+        runtime.checks.fail(Check.EVENT_WITH_RUN_ID, event.attributes.type, detail, example=event.event_id)
+
+
+def report_run_id(checks: Checks, event: Event, subscriptions: Iterable[Subscription]) -> None:
+    """Check a drained event with a `run_id` against the stored subscriptions."""
+    if detail := _missed(event, subscriptions):
+        checks.report(Check.EVENT_WITH_RUN_ID, event.attributes.type, detail, example=event.event_id)
+
+
+def _missed(event: Event | NewEvent, subscriptions: Iterable[Subscription]) -> str:
+    """Describe the first subscription that misses the event, or return ""."""
+    attributes = replace(event.attributes, run_id="")
+    cause = read_cause(event.trace)
+    for subscription in subscriptions:
+        is_publisher = cause is not None and cause.subscription == subscription.sub_id
+        if not is_publisher and mismatch(subscription, attributes) is None:
+            return f"The event {attributes.type!r} has a run_id, and {subscription.bot_id} subscribes to it"
+    return ""

@@ -20,7 +20,7 @@ from outbox_core.engine.model.job import Result
 from outbox_core.engine.model.outcomes import Delivered, Dropped, DropReason, Postponed, settlement
 from outbox_core.events.subscriptions import DIRECT, mismatch
 from outbox_core.events.transaction import commit_outcomes, run_in_transaction
-from outbox_core.subscriptions.backfill_launches import record_backfilled
+from outbox_core.subscriptions.backfill import record_backfilled
 from outbox_core.subscriptions.launching import check_launch, launch_task, read_context, remove_labels
 from outbox_core.subscriptions.matching import launch_order
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions

@@ -1,23 +1,36 @@
-"""Apply a subscription's removal, disabling or update to its waiting tasks."""
+"""Apply a subscription's removal, disabling or update to its waiting tasks.
+
+A call that is dropped because its subscription was disabled or removed is recorded in its event. The record commits
+with the call's outcome, so a backfill replaces exactly the calls that have ended in this way.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from outbox_core.common.payload import copy_json
+from outbox_core.engine.model.matches import call_id_of, launch_id_of
+from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, Scope, holds
+from outbox_core.errors import AccessDeniedError, UnstorableRowError
+from outbox_core.events.store.log import MongoEventLog
 from outbox_core.subscriptions.store.group import MongoGroup
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import Origin, StoredCall
-    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.job import Finished, Job
     from outbox_core.engine.store.store import Group, Stores
     from outbox_core.events.subscriptions import Subscription
+
+UNSUBSCRIBED = (DropReason.SUBSCRIPTION_DISABLED, DropReason.SUBSCRIPTION_NOT_FOUND)
+"""The outcomes of the launches that a backfill replaces."""
 
 
 def apply_subscriptions(
@@ -64,3 +77,39 @@ def _depends_on(job: Job, pauses: frozenset[Scope]) -> str:
         return ""
     was_just_checked = effect.claims == 1 and job.claimed_at - effect.created_at < PAUSE_COPY_AGE
     return origin.sub_id if origin.provisional or (origin.dependent and not was_just_checked) else ""
+
+
+class Drop(NamedTuple):
+    """A launch that was dropped, or whose call was, and the sequence number of its event."""
+
+    launch_id: str
+    seq: int
+
+
+def drop_of(finished: Finished) -> Drop | None:
+    """Return the drop to record with an outcome. A copy that `outbox tasks again` has made has none."""
+    effect = finished.job.effect
+    outcome = finished.settlement.outcome
+    if effect.call is None:
+        return Drop(effect.effect_id, effect.seq) if outcome in UNSUBSCRIBED else None
+    origin = effect.call.origin
+    if not (origin and finished.job.is_unsubscribed and outcome == DropReason.REVOKED):
+        return None
+    launch_id = launch_id_of(effect.tenant_id, origin, effect.trace)
+    return Drop(launch_id, origin.seq) if call_id_of(launch_id) == effect.task_id else None
+
+
+def record_drops(stores: Stores, transaction: Transaction, finished: Sequence[Finished]) -> None:
+    """Record the drops among these outcomes. Raises UnstorableRowError if the database role does not allow that."""
+    groups = defaultdict(list)
+    for one in finished:
+        if drop := drop_of(one):
+            groups[one.job.effect.tenant_id, LaunchName.parse(drop.launch_id)].append(drop.seq)
+    try:
+        for (tenant_id, name), seqs in groups.items():
+            stores(tenant_id).part(MongoEventLog).mark_dropped(str(name), seqs, transaction)
+    except AccessDeniedError as error:
+        raise UnstorableRowError(
+            "its subscription is disabled or removed, but the worker's role cannot record the drop in the event; "
+            "run `outbox schema --roles`, and then retry it"
+        ) from error

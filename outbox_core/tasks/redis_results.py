@@ -24,14 +24,13 @@ from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.engine.workflows.ending import WRITE_RESULT
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.deadlines import Deadline, call_unwatched, deadline_s
 from outbox_core.tasks.internals import has_own_redis_commands, redis_client
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import RANK, build_call
 from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
 from outbox_core.tasks.sending.stored_calls import canvas_of
 from outbox_core.tasks.shared_ids import TENANT, writing_tenant
-from outbox_core.tasks.waits import NoAnswerError, NotTakenError, reason_of
+from outbox_core.tasks.waits import Deadline, NoAnswerError, NotTakenError, call_unwatched, deadline_s, reason_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

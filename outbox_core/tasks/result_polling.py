@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.background import OutboxThread
 from outbox_core.common.process import PerProcess
 from outbox_core.common.times import real_monotonic
-from outbox_core.tasks.origins import current_origin, origin
+from outbox_core.tasks.threads import current_origin, origin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -9,7 +9,7 @@ from outbox_core.engine.run.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.output.model import Progress
-from outbox_core.tasks.output.planned import read_planned
+from outbox_core.tasks.output.sources import read_planned
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.uncommitted import MadeCall, recent_calls
 from outbox_core.tasks.sql.rows import text_of_call
@@ -45,7 +45,7 @@ def find_unstored(  # noqa: PLR0911 - one for each place
 
     It may reach MongoDB meanwhile, so read it there again if this returns None.
     """
-    from outbox_core.engine.mongo.features import UnlessIndexIsPending  # noqa: PLC0415 - a sender does not need it
+    from outbox_core.engine.mongo.client import UnlessIndexIsPending  # noqa: PLC0415 - a sender does not need it
     from outbox_core.tasks.canvas.unreached import held_members  # noqa: PLC0415 - as above
 
     def among(calls: Iterable[MadeCall]) -> MadeCall | None:

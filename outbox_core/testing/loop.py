@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from outbox_core.common.django_schemas import django_connections
 from outbox_core.engine.model.cancellation import Cancellation
 from outbox_core.engine.mongo.sessions import wait_despite_cancel
-from outbox_core.engine.run.coroutines import callers_cancellation
-from outbox_core.engine.run.event_loop import in_event_loop, in_task_loop
+from outbox_core.engine.run.event_loop import callers_cancellation, in_event_loop, in_task_loop
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError
 

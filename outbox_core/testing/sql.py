@@ -10,7 +10,7 @@ from datetime import timedelta
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.engine.run.coroutines import callers_cancellation
+from outbox_core.engine.run.event_loop import callers_cancellation
 from outbox_core.engine.run.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.tasks import framework

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import SecretStr
 
 from outbox_core.common.user_code import reraise_shutdown
-from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import run_coroutine
 from outbox_core.errors import BotOverstayedError, ConfigurationError, DefinitiveError
 from outbox_core.settings import is_webhook_secret
 from outbox_core.webhook.sending import NotDeliveredError

@@ -20,8 +20,7 @@ from outbox_core.common.ids import join_key
 from outbox_core.common.user_code import is_async
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.run.branches import Branches, current_branches
-from outbox_core.engine.run.coroutines import run_coroutine
-from outbox_core.engine.run.event_loop import function_threads, write_threads
+from outbox_core.engine.run.event_loop import function_threads, run_coroutine, write_threads
 from outbox_core.engine.workflows.finality import FINALITY, Finality
 from outbox_core.engine.workflows.steps import StepKind, StoredStep, require_name
 from outbox_core.errors import ConfigurationError, InvalidInputError
@@ -31,11 +30,11 @@ from outbox_core.tasks.sending.undos import require_undo
 from outbox_core.tasks.task import calling_task, is_durable
 from outbox_core.tasks.values.hashing import NO_ARGUMENTS, Arguments, Given
 from outbox_core.workflows import calling, replies, transactions, waits
-from outbox_core.workflows.async_transaction import transact_async
 from outbox_core.workflows.calls import given_by_signature
 from outbox_core.workflows.eager import EagerLog
 from outbox_core.workflows.gate import Suspension
 from outbox_core.workflows.options import StepOptions, step_options
+from outbox_core.workflows.transactions import transact_async
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator

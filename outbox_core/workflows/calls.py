@@ -25,7 +25,7 @@ from outbox_core.engine.workflows.store.reruns import Rerun
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected
-from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadlines
+from outbox_core.tasks.canvas.limits import refuse_canvas_deadlines, require_headers_fit
 from outbox_core.tasks.canvas.signatures import (
     CANVASES,
     HELD_KEYS,
@@ -36,7 +36,6 @@ from outbox_core.tasks.canvas.signatures import (
     refuse_held_limit,
     tasks_in,
 )
-from outbox_core.tasks.canvas.width import require_headers_fit
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.output.streams import positions_after, sharing_stream
 from outbox_core.tasks.serialization import decode_message

@@ -28,13 +28,11 @@ from outbox_core.errors import InvalidInputError, RetryLater, StrictModeError
 from outbox_core.tasks import framework
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.sending.block import current_batch
-from outbox_core.workflows.argument_checks import ArgumentChecks
+from outbox_core.workflows.arguments import ArgumentChecks
 from outbox_core.workflows.branch_order import BranchOrder
-from outbox_core.workflows.causes import errors_in
-from outbox_core.workflows.failures import StepFailures
+from outbox_core.workflows.failures import HandledErrors, StepFailures, errors_in
 from outbox_core.workflows.findings import Findings
 from outbox_core.workflows.gate import WAITS, RunGate, Suspension
-from outbox_core.workflows.handled import HandledErrors
 from outbox_core.workflows.path import RunPath
 from outbox_core.workflows.path_checks import PathChecks
 from outbox_core.workflows.progress import Progress

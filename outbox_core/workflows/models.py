@@ -30,7 +30,7 @@ from pydantic_core import to_json, to_jsonable_python
 from outbox_core.common.ids import is_object_id
 from outbox_core.common.user_code import catchable
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.values.plain import from_plain, to_plain
+from outbox_core.tasks.values.encoding import from_plain, to_plain
 
 _Path = tuple[str | tuple[object], ...]
 """The way to a part of a result: names of fields, and keys or indexes, each in a tuple of its own."""

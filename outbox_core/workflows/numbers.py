@@ -7,8 +7,7 @@ import threading
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.engine.run.branches import current_branches
-from outbox_core.engine.run.coroutines import current_body
-from outbox_core.engine.run.event_loop import in_event_loop
+from outbox_core.engine.run.event_loop import current_body, in_event_loop
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

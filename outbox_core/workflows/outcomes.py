@@ -8,9 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.tasks.canvas.parts import encoded_cause, results_of
-from outbox_core.tasks.values.encoding import OWN_TYPES, TYPED, decode_with_notes, encode_call_result
+from outbox_core.tasks.values.encoding import OWN_TYPES, TYPED, decode_with_notes, encode_call_result, from_plain
 from outbox_core.tasks.values.errors import decode_errors
-from outbox_core.tasks.values.plain import from_plain
 from outbox_core.workflows.calls import flattened, is_group_call
 
 if TYPE_CHECKING:

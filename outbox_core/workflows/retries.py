@@ -25,7 +25,7 @@ from outbox_core.engine.workflows.pages import ranges_without
 from outbox_core.engine.workflows.steps import FailedSteps
 from outbox_core.errors import RetryLater, StepTimeoutError, StrictModeError
 from outbox_core.workflows.call_retries import is_stopped_for_good
-from outbox_core.workflows.causes import errors_in, wrapped_errors
+from outbox_core.workflows.failures import errors_in, wrapped_errors
 from outbox_core.workflows.gate import WAITS, Suspension
 from outbox_core.workflows.options import StepOptions, task_options
 
@@ -35,9 +35,8 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.claimed import ClaimedTask
-    from outbox_core.workflows.failures import StepFailures
+    from outbox_core.workflows.failures import HandledErrors, StepFailures
     from outbox_core.workflows.gate import RunGate
-    from outbox_core.workflows.handled import HandledErrors
     from outbox_core.workflows.table import StepTable
     from outbox_core.workflows.writer import StepWriter
 

@@ -36,7 +36,7 @@ from outbox_core.tasks.outbox_base import OutboxBase
 from outbox_core.tasks.results import bound_tenants
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.watches import watch_of
-from outbox_core.tasks.signals.answer import Answer
+from outbox_core.tasks.signals.asking import Answer
 from outbox_core.tasks.values.errors import decode_error, encode_error
 from outbox_core.tasks.values.hashing import short_hash
 

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from outbox_core.common.limits import as_duration
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import StepTimeoutError
-from outbox_core.tasks.signals.delivering import undelivered_signals
-from outbox_core.tasks.signals.entities import entity_key
+from outbox_core.tasks.signals.delivering import entity_key, undelivered_signals
 from outbox_core.tasks.signals.model import Signal
 from outbox_core.workflows.eager import EagerLog
 

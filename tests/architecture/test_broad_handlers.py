@@ -25,7 +25,7 @@ IN_OTHER_THREADS = {
     "observers/following.py": {"step"},
     "observers/leases.py": {"_beat"},
     "common/listening.py": {"_call"},
-    "tasks/deadlines.py": {"_await_answer"},
+    "tasks/waits.py": {"_await_answer"},
     "tasks/output/flushing.py": {"_run"},
     "tasks/output/polling.py": {"_serve"},
     "tasks/result_polling.py": {"_serve"},
@@ -33,7 +33,7 @@ IN_OTHER_THREADS = {
 }
 AROUND_A_RUN = {  # They report how a task, a bot or an observer has ended, which includes its time limit.
     "subscriptions/projecting.py": {"project_move"},
-    "engine/run/coroutines.py": {"await_left_threads", "serve", "run", "_capture"},
+    "engine/run/event_loop.py": {"await_left_threads", "serve", "run", "_capture"},
     "engine/settle/write_queue.py": {"_try"},
     "subscriptions/batches.py": {"run"},
     "subscriptions/launching.py": {"_launch_bot", "_in_transaction"},
@@ -49,7 +49,7 @@ AROUND_A_RUN = {  # They report how a task, a bot or an observer has ended, whic
     "running/run_steps.py": {"call_retrying", "_retry"},
     "workflows/outcomes.py": {"eager_outcomes"},
     "workflows/time_limit.py": {"applied"},
-    "workflows/undo/calling.py": {"_call"},
+    "workflows/undo_task.py": {"_call"},
     "webhook/secrets.py": {"look_up"},
 }
 

@@ -39,7 +39,7 @@ NAMED_EDGES = {
     "outbox_core/dev/celery_programs.py",
     "outbox_core/dev/installer.py",
     "outbox_core/django/conf.py",
-    "outbox_core/engine/run/coroutines.py",
+    "outbox_core/engine/run/event_loop.py",
     "outbox_core/engine/run/running.py",
     "outbox_core/engine/settle/write_queue.py",
     "outbox_core/subscriptions/batches.py",
@@ -62,7 +62,7 @@ NAMED_EDGES = {
     "outbox_core/running/builtins.py",
     "outbox_core/tasks/canvas/backend.py",
     "outbox_core/tasks/canvas/collecting.py",
-    "outbox_core/tasks/deadlines.py",
+    "outbox_core/tasks/waits.py",
     "outbox_core/tasks/periodic/entries.py",
     "outbox_core/tasks/periodic/firing.py",
     "outbox_core/tasks/sending/limits.py",  # The key and cost functions are user code.
@@ -76,7 +76,7 @@ NAMED_EDGES = {
     "outbox_core/running/named.py",
     "outbox_core/running/run_steps.py",
     "outbox_core/running/turns.py",  # A key function is user code.
-    "outbox_core/tasks/sending/same_arguments.py",
+    "outbox_core/tasks/sending/reused.py",
     "outbox_core/tasks/lifespan.py",
     "outbox_core/running/logs.py",
     "outbox_core/running/replay.py",
@@ -89,7 +89,7 @@ NAMED_EDGES = {
     "outbox_core/workflows/models.py",
     "outbox_core/workflows/outcomes.py",
     "outbox_core/workflows/sent.py",  # An argument's `__repr__` is user code.
-    "outbox_core/workflows/undo/calling.py",
+    "outbox_core/workflows/undo_task.py",
     "outbox_core/telemetry/logs.py",  # So is the `__str__` of a log record's argument.
     "outbox_core/telemetry/otel.py",
     "outbox_core/webhook/secrets.py",
@@ -101,13 +101,12 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/health.py",
     "outbox_core/worker/celery/install.py",
     "outbox_core/worker/celery/intake.py",
-    "outbox_core/worker/celery/pool_check.py",
+    "outbox_core/worker/celery/stalls.py",
     "outbox_core/worker/celery/pool_process.py",
     "outbox_core/worker/celery/publishing.py",
     "outbox_core/worker/celery/receiving.py",
     "outbox_core/worker/celery/request.py",
     "outbox_core/worker/celery/unacked.py",
-    "outbox_core/worker/celery/unrecorded.py",
     "outbox_core/worker/lifecycle_consumer.py",
     "outbox_core/engine/run/loop.py",
     "outbox_core/worker/service.py",  # An error in the start of its threads ends the worker.
@@ -125,16 +124,16 @@ READ_THE_DRIVERS_ERRORS = {
     "engine/mongo/internals.py": "raises the error on which the driver drops its connections to a server",
     "engine/mongo/inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
     "subscriptions/store/group.py": "a bulk error's count of moved cursors: a damaged one holds back no others",
-    "engine/store/outcomes.py": "as inserts: a run record that a newer claim has written",
-    "engine/store/combined.py": "a refused statement: separate commands then find out which, and why",
+    "engine/store/outcomes.py": "as inserts: a run record that a newer claim has written; "
+    "a refused statement of a combined write: separate commands then find out which, and why",
     "engine/store/maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
     "schema/steps.py": "a collection, or a record of a step, that another process made meanwhile",
     "engine/mongo/documents.py": "what does not decode becomes a ValueError, document by document",
     "telemetry/store.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
     "operations/health/store/deployment.py": "a member that changes its state refuses anything, so it is asked again",
-    "engine/mongo/sessions.py": "a refusal to show the default write concern: the transaction is set to majority",
-    "engine/mongo/features.py": "a refusal of a command shows what the server lacks",
-    "engine/mongo/same_cluster.py": "a refusal of the marker: a user with access to events alone can still append",
+    "engine/mongo/sessions.py": "a refusal to show the default write concern: the transaction is set to majority; "
+    "a refusal of the marker: a user with access to events alone can still append",
+    "engine/mongo/client.py": "a refusal of a command shows what the server lacks",
     "operations/health/store/write_probe.py": "the error of a trial write says why MongoDB refuses writes",
 }
 """The modules that name an error of pymongo or bson, and what for."""

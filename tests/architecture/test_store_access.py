@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
 

@@ -4,7 +4,7 @@ import pytest
 from celery import Task
 
 from outbox_core import Batch, Match
-from outbox_core.tasks.sending.foreign import _OF_CALLS, _OF_TASKS
+from outbox_core.tasks.sending.definition import _OF_CALLS, _OF_TASKS
 from tests.checks.conftest import with_and_without_strict
 
 pytestmark = pytest.mark.promise("T29")

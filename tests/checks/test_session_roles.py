@@ -6,7 +6,7 @@ import pytest
 from pymongo import MongoClient
 
 from outbox_core import Outbox
-from outbox_core.engine.mongo import same_cluster
+from outbox_core.engine.mongo import sessions
 from outbox_core.operations.health.store.deployment import ensure_roles
 from outbox_core.settings import Settings
 from tests.stores.mongo.conftest import admin  # noqa: F401 - pytest uses it
@@ -15,8 +15,8 @@ pytestmark = pytest.mark.long
 
 
 def test_unverified_session_passes_for_the_application_and_worker_roles(admin, monkeypatch):  # noqa: F811
-    server = same_cluster._server
-    monkeypatch.setattr(same_cluster, "_server", lambda one: server(one)._replace(process_id=None))  # As two routers.
+    server = sessions._server
+    monkeypatch.setattr(sessions, "_server", lambda one: server(one)._replace(process_id=None))  # As two routers.
     with closing(Outbox.from_settings()) as outbox:
         outbox.ensure_schema()
     ensure_roles(admin.outbox)

@@ -24,9 +24,8 @@ from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.telemetry.meters import Count, Raised
 from outbox_core.engine.telemetry.task_runs import BOUNDS, By, Runs, Series, TaskMetrics
 from outbox_core.errors import TransientError
-from outbox_core.operations.metrics.prometheus import COUNTERS, Snapshots, families
+from outbox_core.operations.metrics.prometheus import BUCKETS, COUNTERS, Snapshots, families
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
-from outbox_core.operations.metrics.task_families import BUCKETS
 from outbox_core.schema.steps import MongoSchema, apply_steps
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.metrics import Overview

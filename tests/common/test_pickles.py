@@ -18,8 +18,8 @@ from outbox_core.settings import Settings
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.signals.delivering import InboxFullError
 from outbox_core.tasks.sql.fingerprints import Fingerprint
+from outbox_core.tasks.values.encoding import from_plain, to_plain
 from outbox_core.tasks.values.errors import decode_error, encode_error
-from outbox_core.tasks.values.plain import from_plain, to_plain
 from outbox_core.telemetry.metrics import ActiveAlarm
 from tests.harness.apps import installed
 

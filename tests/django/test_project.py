@@ -203,7 +203,7 @@ CONNECTIONS = """
 import asyncio
 from asgiref.sync import sync_to_async
 from django.db import connection
-from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import run_coroutine
 
 def backend():
     with connection.cursor() as cursor:

@@ -9,9 +9,8 @@ from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.run.slice import run_slice
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.audit import audit_tenant
-from outbox_core.operations.backfill.running import Backfill
-from outbox_core.operations.backfill.selecting import event_range
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.backfill.running import Backfill, event_range
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from outbox_core.subscriptions.backfill import give_events
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import DefinitiveError, Match, TransientError
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from outbox_core.operations.tasks.query import TaskQuery
 
 pytestmark = pytest.mark.promise("O15", "E63")

@@ -15,7 +15,7 @@ from outbox_core.events.store.feed import MongoEventFeed
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.local.memory.clock import MemoryClock
 from outbox_core.operations.erasing.store.mongo import MongoTenantData
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from tests.events.staging import relay_all, stage
 
 pytestmark = pytest.mark.promise("E69")

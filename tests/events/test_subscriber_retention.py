@@ -8,9 +8,9 @@ import pytest
 
 from outbox_core import Match, TransientError
 from outbox_core.engine.workflows.ending import WRITE_RESULT
-from outbox_core.operations.retention import runs as run_retention
-from outbox_core.operations.retention.runs import review_runs
-from outbox_core.operations.retention.store.runs import MongoRunRecords
+from outbox_core.operations.retention import ending as run_retention
+from outbox_core.operations.retention.ending import review_runs
+from outbox_core.operations.retention.store.pruning import MongoRunRecords
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.subscriptions import launching
 from outbox_core.subscriptions.bots import Bot
@@ -132,7 +132,7 @@ def test_only_one_of_the_workers_that_have_read_a_page_continues(shop, monkeypat
 
     shop.publish(3)
     shop.kit.run_for(age)
-    monkeypatch.setattr(run_retention, "_PAGE", 2)
+    monkeypatch.setattr(run_retention, "_RUNS_PAGE", 2)
     monkeypatch.setattr(MongoRunRecords, "to_review", read_and_be_overtaken)
     assert review_runs(shop.outbox.store, shop.outbox.runtime) == math.inf
 

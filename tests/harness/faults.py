@@ -31,7 +31,7 @@ from outbox_core.operations.erasing.store.mongo import MongoTenantData
 from outbox_core.operations.events.store.erasing import MongoEventData
 from outbox_core.operations.limits.store.changes import MongoLimitAdmin
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.schema.steps import MongoSchema

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.operations.audit.report import AuditReport
-    from outbox_core.tasks.store.effects.model import CreatedEffect
+    from outbox_core.tasks.store.effects.reading import CreatedEffect
     from tests.harness.base import Harness
 
 

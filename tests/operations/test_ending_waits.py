@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import CallEndedError, InvalidInputError, StepTimeoutError
-from outbox_core.operations.tasks.ending_waits import WaitEnder
+from outbox_core.operations.tasks.waits import WaitEnder
 from tests.flower.pages import BASIC, form_of, links, loaded, serving, submit
 from tests.operations.flows import start
 from tests.tasks.canvas.shop import OPERATOR

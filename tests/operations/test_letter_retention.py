@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import ConfigurationError, DefinitiveError, Match
 from outbox_core.engine.store.audit import MongoAuditLog
-from outbox_core.operations.retention.letters import discard_old_letters
+from outbox_core.operations.retention.ending import discard_old_letters
 from outbox_core.settings import parse_settings
 from outbox_core.testing import OutboxTest
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture

@@ -141,7 +141,7 @@ def test_accepting_changes_leaves_the_next_wait_of_a_task_that_was_being_tried(s
 
 
 def test_accepting_changes_names_a_task_that_stays_claimed(service, monkeypatch):
-    monkeypatch.setattr("outbox_core.operations.tasks.accepting._PATIENCE_S", 0.15)
+    monkeypatch.setattr("outbox_core.operations.tasks.waits._PATIENCE_S", 0.15)
     hold(service)
     claim(service)
     report = service.outbox.find_tasks("one").change("run", **OPERATOR, accept_changes=True)

@@ -8,9 +8,8 @@ import pytest
 
 from outbox_core import OutputItem
 from outbox_core.cli import task_stream
-from outbox_core.operations.tasks import split_secrets
-from outbox_core.operations.tasks.output_masking import OutputMask
-from outbox_core.operations.tasks.split_secrets import MaskedText
+from outbox_core.operations.tasks import output_masking
+from outbox_core.operations.tasks.output_masking import MaskedText, OutputMask
 
 SECRETS = ["correct horse", "hunter2"]
 
@@ -88,7 +87,7 @@ def test_a_follower_does_not_wait_long_for_the_rest(mask, capsys, monkeypatch, r
 @pytest.mark.parametrize("word", ["key", "token", "https://a.b/c", "password=x", '"secret": "x"', "hunter2"])
 def test_the_work_for_a_string_does_not_grow_with_the_text_before_it(monkeypatch, word):
     searched = []
-    monkeypatch.setattr(split_secrets, "may_have_secret", lambda text, _: searched.append(len(text)) or True)
+    monkeypatch.setattr(output_masking, "may_have_secret", lambda text, _: searched.append(len(text)) or True)
     masked(*[f" {word}", " the", " quick", " fox"] * 200)
     assert max(searched) < 200
 

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import bson
 import pytest
 
-from outbox_core.operations.health.storage import describe_storage, projected_events, projected_work
+from outbox_core.operations.health.checks import describe_storage, projected_events, projected_work
 from outbox_core.operations.health.store import storage
 from outbox_core.operations.health.store.storage import read_storage
-from outbox_core.operations.retention.store.runs import MongoRunRecords
+from outbox_core.operations.retention.store.pruning import MongoRunRecords
 
 HOUR = timedelta(hours=1)
 DISK_RATIO = 0.6

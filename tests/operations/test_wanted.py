@@ -9,8 +9,8 @@ from click.testing import CliRunner
 from outbox_core.cli import outbox as commands
 from outbox_core.engine.telemetry.task_runs import By, Series, TaskMetrics
 from outbox_core.errors import TransientError
+from outbox_core.operations.metrics.prometheus import task_families
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
-from outbox_core.operations.metrics.task_families import task_families
 from outbox_core.telemetry.metrics import Overview
 from tests.cli.scraping import Looking, samples_of
 from tests.harness.upgrading import without_steps

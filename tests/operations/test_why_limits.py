@@ -11,7 +11,7 @@ from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.limits.quotas import BURST_S
 from outbox_core.engine.model.workers import limit_fields
 from outbox_core.flower.display import with_code
-from outbox_core.operations.explain import ahead
+from outbox_core.operations.explain import waiting as ahead
 from outbox_core.operations.explain.history import moment
 from outbox_core.operations.masking import ShownCharge, for_display
 from tests.harness.workers import report

@@ -17,7 +17,7 @@ from gevent import monkey
 
 from outbox_core import DurableTask, install
 from outbox_core.common.system import writer_id
-from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import run_coroutine
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.telemetry import otel
 

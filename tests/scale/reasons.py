@@ -39,7 +39,7 @@ PAGE = Reason(
     says=r'--after|rel="next"|after=',
 )
 FULL_PAGE = Reason("reads until it has a page, and says how many", PAGE.constants, counts=r'"looked": ?(\d+)')
-TAG_SAMPLE = Reason("first 1,000 keys of each tag", {"operations.tasks.narrowing._TAG_SAMPLE": 60})
+TAG_SAMPLE = Reason("first 1,000 keys of each tag", {"operations.tasks.reading._TAG_SAMPLE": 60})
 COUNTS = Reason(
     "counts at most 25,000",
     {
@@ -64,7 +64,7 @@ EFFECT_PAGE = Reason(
     {
         "operations.listing.MAX_SCANNED_PER_CALL": 100,
         "operations.listing._EVENT_BATCH": 100,
-        "tasks.store.effects.listing.MAX_SCANNED": 100,
+        "tasks.store.effects.reading.MAX_SCANNED": 100,
     },
     says=PAGE.says,
 )

@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_core.engine.model.operator_request import operator_request
-from outbox_core.operations.backfill.running import Backfill
-from outbox_core.operations.backfill.selecting import event_range
+from outbox_core.operations.backfill.running import Backfill, event_range
 from tests.simulation.workers.simulation import simulated
 
 pytestmark = [pytest.mark.promise("E68"), pytest.mark.long]

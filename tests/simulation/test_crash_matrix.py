@@ -21,7 +21,7 @@ from outbox_core.events.store.schedules import MongoSchedules
 from outbox_core.events.store.undrained import MongoUndrained
 from outbox_core.observers.store.maintenance import MongoLifecycleMaintenance
 from outbox_core.operations.limits.store.changes import MongoLimitAdmin
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from outbox_core.schema.steps import MongoSchema
 from outbox_core.subscriptions.store.group import MongoGroup
 from tests.harness.faults import PORTS, When, port_methods

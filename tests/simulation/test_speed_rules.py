@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.promise("E51"), pytest.mark.timeout(900)]
 
 CLAIMING = "outbox_core.engine.limits.claiming."
 DISPATCH = "outbox_core.engine.dispatch."
-DRAINING = "outbox_core.worker.draining."
+DRAINING = "outbox_core.worker.drainer."
 SETTLE = "outbox_core.engine.settle."
 TIMINGS = "outbox_core.engine.run.timings."
 MEAN, LONGEST, COMMANDS, ANNOUNCEMENTS, WAKEUPS, POLLS, CONSIDERED = Figures._fields
@@ -96,7 +96,7 @@ RULES = {
         MEAN,
     ),
     "undivided-calls": Rule(
-        DISPATCH + "distributor._UNDIVIDED",
+        DISPATCH + "listener._UNDIVIDED",
         1,
         load(
             Calls(8, 9, per_second=20), *[Calls(8, after_s=0.2)] * 8, workers=8, processes=8, idle_s=3, round_trip_ms=2
@@ -104,13 +104,13 @@ RULES = {
         COMMANDS,
     ),
     "overflow": Rule(
-        DISPATCH + "overflow.Overflow.note",
+        DISPATCH + "planner.Overflow.note",
         returning(),
         load(Calls(2, 9, per_second=20), Calls(8, per_second=20), workers=3, processes=1, idle_s=3),
         LONGEST,
     ),
     "few-overflow-notices": Rule(
-        DISPATCH + "overflow._MAX_IN_A_ROW",
+        DISPATCH + "planner._MAX_IN_A_ROW",
         math.inf,
         load(Calls(100, 0.5, per_second=25), workers=6, processes=1),
         WAKEUPS,
@@ -145,9 +145,9 @@ RULES = {
         load(Calls(200, 25, tenants=200), Calls(1, kind="limited", after_s=20), processes=1, round_trip_ms=200),
         COMMANDS,
     ),
-    "standby": Rule(DISPATCH + "standby.Standby.begin", returning(False), load(Calls(1), workers=6, idle_s=30), POLLS),
+    "standby": Rule(DISPATCH + "poller.Standby.begin", returning(False), load(Calls(1), workers=6, idle_s=30), POLLS),
     "timers": Rule(
-        DISPATCH + "distributor.Distributor.expect", returning(), load(Calls(5, per_second=3, kind="delayed")), MEAN
+        DISPATCH + "listener.Distributor.expect", returning(), load(Calls(5, per_second=3, kind="delayed")), MEAN
     ),
     # Claims
     "claim-by-id": Rule(DISPATCH + "due.DueWork.add_effect", without_id, SINGLE_CALLS, MEAN),
@@ -225,10 +225,10 @@ RULES = {
         MEAN,
     ),
     # Events
-    "call-in-drain": Rule(DRAINING + "direct.launch_in_drain", returning(), EVENTS, MEAN),
+    "call-in-drain": Rule(DRAINING + "launch_in_drain", returning(), EVENTS, MEAN),
     "grouped-drains": Rule("outbox_core.engine.dispatch.pacing.Spacing.wait", returning(), MANY_EVENTS, COMMANDS),
     "several-drainers": Rule(
-        DRAINING + "drainer._MAX_DRAINERS",
+        DRAINING + "_MAX_DRAINERS",
         1,
         load(
             Calls(200, per_second=150, kind="event", tenants=100), workers=4, processes=16, round_trip_ms=20, idle_s=3
@@ -261,10 +261,10 @@ RULES = {
         SETTLE + "settler.Settler._write_after", with_a_gap, load(Calls(3, 0.001, 1, "chain"), round_trip_ms=1), MEAN
     ),
     "combined-write": Rule(
-        "outbox_core.engine.settle.combined.CombinedCommit.is_possible", returning(False), CHAINS, MEAN
+        "outbox_core.engine.settle.writer.CombinedCommit.is_possible", returning(False), CHAINS, MEAN
     ),
     "call-with-suspension": Rule("outbox_core.workflows.calling._may_suspend_with", returning(False), STEPS, MEAN),
-    "resumed-by-outcome": Rule("outbox_core.engine.settle.combined.resuming_call", returning(), STEPS, MEAN),
+    "resumed-by-outcome": Rule("outbox_core.engine.settle.writer.resuming_call", returning(), STEPS, MEAN),
 }
 QUICK = {"stream", "claim-by-id", "claim-from-document", "overflow", "stored-as-claimed", "combined-write"}
 SEEDS = {"flood": 5, "poll-gap": 6, "sampling": 3}

@@ -15,7 +15,7 @@ from pymongo import AsyncMongoClient
 
 from outbox_core import ConfigurationError, InvalidInputError, TransientError, durable_task, install, log_context
 from outbox_core.common.limits import Limits
-from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import run_coroutine
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.stores.mongo.profiling import profiled

@@ -14,8 +14,8 @@ import outbox_core
 from outbox_core.engine.model.causes import CAUSE, current_cause
 from outbox_core.engine.run.running import current_tenant
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.origins import inherited_tags
 from outbox_core.tasks.sending.outgoing import recorded_tenant
+from outbox_core.tasks.threads import inherited_tags
 from outbox_core.testing import OutboxTest
 from tests.tasks.kit_apps import installed_app
 from tests.tasks.thread_ways import Ways, in_thread

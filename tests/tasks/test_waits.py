@@ -8,8 +8,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.common.wait_budget import wait_budget
-from outbox_core.tasks.deadlines import Deadline
-from outbox_core.tasks.waits import NoAnswerError, NotTakenError, WatchedSocket
+from outbox_core.tasks.waits import Deadline, NoAnswerError, NotTakenError, WatchedSocket
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("C03")

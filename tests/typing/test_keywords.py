@@ -10,8 +10,8 @@ from outbox_core import DurableTask, Match, durable_task
 from outbox_core.engine.model.flow import Flow
 from outbox_core.events.append import new_event
 from outbox_core.events.keywords import AppendKeywords, MatchKeywords
-from outbox_core.tasks.keywords import Call, StepKeywords
-from outbox_core.tasks.sending import calls, misspelt
+from outbox_core.tasks.protocols import Call, StepKeywords
+from outbox_core.tasks.sending import calls, definition
 from outbox_core.workflows.options import StepOptions
 
 SET_BY_CELERY = {
@@ -35,7 +35,7 @@ def test_the_options_of_a_step():
 
 def test_the_options_of_a_call():
     """Those for the broker need no types, because a stored call ignores them."""
-    accepted = {*calls._KNOWN, *misspelt._CALL_OPTIONS, *misspelt._DURABLE_CALL_OPTIONS, "tags"}
+    accepted = {*calls._KNOWN, *definition._CALL_OPTIONS, *definition._DURABLE_CALL_OPTIONS, "tags"}
     internal = {*SET_BY_CELERY, calls.RANK, calls.OWN_TAGS, calls.HEADER_TAGS}
     assert keywords(Call.__call__) | set(calls._PUBLISHING) == accepted - internal
 
@@ -46,7 +46,7 @@ def test_the_options_of_a_task():
     accepted = {
         *(name for name in attributes if not name.startswith(("_", "outbox_"))),
         *(field.name for field in fields(Flow) if field.init),
-        *(*misspelt._TASK_OPTIONS, *misspelt._CELERY_TASK_OPTIONS, "on", "versions"),
+        *(*definition._TASK_OPTIONS, *definition._CELERY_TASK_OPTIONS, "on", "versions"),
     }
     celerys = {*vars(Task), *signature(Celery._task_from_fun).parameters, "retry_kwargs"}
     typed = keywords(get_overloads(durable_task)[-1])

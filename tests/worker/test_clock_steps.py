@@ -13,7 +13,7 @@ from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.server_clock import Timed
 from outbox_core.errors import TransientError
 from outbox_core.local.memory.clock import MemoryClock
-from outbox_core.operations.health.clock import clock_difference, future_times
+from outbox_core.operations.health.checks import clock_difference, future_times
 from outbox_core.operations.health.doctor import Doctor
 from outbox_core.operations.health.store.future_times import MongoFutureTimes
 from outbox_core.schema.lease import SchemaLease

@@ -25,7 +25,7 @@ start = threading.Thread.start
 threading.Thread.start = lambda self: fail() if self.name == "outbox: renewing leases" else start(self)
 """
 IN_STEP = "import outbox_core.worker.celery.feeder as feeder\nfeeder.PoolFeeder.start = fail"
-IN_BEAT = "import outbox_core.worker.celery.beat_sending as sending\nsending.BeatSending.start = fail"
+IN_BEAT = "import outbox_core.worker.celery.beat_entries as sending\nsending.BeatSending.start = fail"
 WORKER = ("worker", "-lINFO", "-c2", "--without-mingle")
 
 

@@ -6,12 +6,12 @@ messages of `messages.py`. The claimer asks `planner.py` what to claim, which de
 the free processes (`capacity.py`). It gives the claimed effects to the pool (`run/pool.py`). The path continues in
 `run/jobs.py` and `settle/`.
 
-These files only make work start sooner or save commands, and can be skipped:
+These files and classes only make work start sooner or save commands, and can be skipped:
 
-- `watcher.py`, `distributor.py` and `direct.py` start new work without waiting for a poll.
-- `peers.py`, `wakeups.py`, `mailbox.py`, `overflow.py` and `standby.py` divide the search for work among the workers.
-- `backfills.py`, `claim_size.py`, `slowed.py`, `unrunnable.py` and `postponed.py` keep work from waiting needlessly
-  behind a backlog, or after a deploy.
+- `watcher.py`, `direct.py` and the `Distributor` start new work without waiting for a poll.
+- `peers.py`, `Overflow` and `Standby` divide the search for work among the workers.
+- `backlogs.py`, `unrunnable.py`, `postponed.py` and `ClaimSize` keep work from waiting needlessly behind a backlog, or
+  after a deploy.
 - `pacing.py` and `run/timings.py` set the gaps between commands.
 
 The others are in neither group. `oversight.py` stores the worker's report, and terminates tasks for operators.

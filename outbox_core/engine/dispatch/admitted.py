@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.dispatch.planner import Planner
     from outbox_core.engine.dispatch.poller import Poller
     from outbox_core.engine.limits.claiming.admission import Admission
-    from outbox_core.engine.limits.claiming.outlook import Wait
+    from outbox_core.engine.limits.claiming.parking import Wait
     from outbox_core.engine.limits.turns import NextTurn, QueueLimit
     from outbox_core.engine.model.work_kind import WorkKind
     from outbox_core.engine.run.pool import Pool

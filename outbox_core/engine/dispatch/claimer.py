@@ -17,9 +17,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.dispatch.admitted import AdmittedClaims
-from outbox_core.engine.dispatch.backfills import BackfillTurns
+from outbox_core.engine.dispatch.backlogs import BackfillTurns, SlowedSearches
 from outbox_core.engine.dispatch.planner import NextClaim, Planner
-from outbox_core.engine.dispatch.slowed import SlowedSearches
 from outbox_core.engine.dispatch.unrunnable import UnrunnableTasks
 from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.model.effect import Claim, DueEffect, Reservation
@@ -35,9 +34,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.engine.dispatch.messages import Claimed, Notice, RunEnded
-    from outbox_core.engine.dispatch.peers import Peers
+    from outbox_core.engine.dispatch.peers import Peers, Wakeups
     from outbox_core.engine.dispatch.poller import Poller
-    from outbox_core.engine.dispatch.wakeups import Wakeups
     from outbox_core.engine.extending import Gate
     from outbox_core.engine.model.job import Job
     from outbox_core.engine.model.work_kind import WorkKind

@@ -20,20 +20,18 @@ from outbox_core.engine.dispatch.direct import DirectClaims
 from outbox_core.engine.dispatch.listener import InsertHints, QueueListener
 from outbox_core.engine.dispatch.messages import PermitFreed, RunEnded
 from outbox_core.engine.dispatch.oversight import Oversight
-from outbox_core.engine.dispatch.peers import Peers
-from outbox_core.engine.dispatch.poller import Poller
+from outbox_core.engine.dispatch.peers import Peers, Wakeups
+from outbox_core.engine.dispatch.poller import Poller, Standby
 from outbox_core.engine.dispatch.postponed import PostponedWork
-from outbox_core.engine.dispatch.standby import Standby
 from outbox_core.engine.dispatch.unblocker import Unblocker
-from outbox_core.engine.dispatch.wakeups import Wakeups
 from outbox_core.engine.model.outcomes import Delivered
 from outbox_core.engine.settle.held import HeldJobs
-from outbox_core.engine.settle.leases import Leases
+from outbox_core.engine.settle.recovery import Leases
 from outbox_core.engine.settle.settler import Settler
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
-    from outbox_core.engine.dispatch.mailbox import Mailbox
+    from outbox_core.engine.dispatch.peers import Mailbox
     from outbox_core.engine.dispatch.watcher import Watcher
     from outbox_core.engine.extending import Companion
     from outbox_core.engine.model.effect import DueEffect

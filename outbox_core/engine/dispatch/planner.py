@@ -1,4 +1,6 @@
-"""Decide a worker's next claim, without I/O. Only the claimer changes the planner's state, under its lock.
+"""Decide a worker's next claim, or that other workers must be asked to make it.
+
+The decisions need no I/O. Only the claimer changes the planner's state, under its lock.
 
 Stored queues take turns, as do the tenants of each. Effects that are stored without a queue's name belong to the
 worker's default queue.
@@ -8,10 +10,13 @@ keeps its turn until a process is free. Otherwise the jobs that other queues cla
 
 If a few new effects arrive during a backlog of quick jobs, they are claimed at once and start first. Otherwise each
 task of an ordering key would wait for the backlog's next claim, and then for the jobs that were claimed ahead.
+
+If this worker has no room for the effects that were sent to it, `Overflow` decides when to ask other workers to poll.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from typing import TYPE_CHECKING, NamedTuple, assert_never
 
@@ -19,7 +24,6 @@ from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.engine.dispatch.capacity import Capacity
 from outbox_core.engine.dispatch.due import DueWork, Timers, Turn
 from outbox_core.engine.dispatch.messages import Expected, Found, Notice, OthersPolled, PermitFreed, RunEnded
-from outbox_core.engine.dispatch.overflow import Overflow
 from outbox_core.engine.dispatch.pacing import Rate
 from outbox_core.engine.limits.claiming.admission import Admission, is_closed
 from outbox_core.engine.limits.claiming.rules import ClaimScope
@@ -32,6 +36,7 @@ from outbox_core.engine.run.loop import POLL_S, REST_S
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from outbox_core.common.system import Clock
     from outbox_core.engine.dispatch.peers import Peers
     from outbox_core.engine.dispatch.poller import Poller
     from outbox_core.engine.model.effect import Claim
@@ -48,6 +53,9 @@ _BACKFILL_CHECKS = 4
 _FIRST_PER_CLAIM = 8
 _FIRST_PER_POLL = 30
 """The most effects a second that start before a backlog. More would stop the backlog, or cost a claim each."""
+
+_MAX_IN_A_ROW = 6
+"""The most notices before the worker catches up. By then, the other workers' polls have found the backlog."""
 
 
 class NextClaim(NamedTuple):
@@ -322,3 +330,42 @@ class Planner:
         """Remove and yield the stored queues for which other workers should poll."""
         while self._overflow.notices:
             yield self._overflow.notices.pop()
+
+
+class Overflow:
+    """Collects the stored queues whose new effects have waited too long for this worker."""
+
+    def __init__(self, clock: Clock, due: DueWork) -> None:
+        self._clock = clock
+        self.notices: list[str] = []
+        """The stored queues that other workers should poll for. Each wakes several workers, so few are added."""
+        self._due = due
+        self._unserved_since: dict[str, float] = {}
+        self._in_a_row = 0
+
+    def note(self, queue: str) -> None:
+        """Note that only this worker knows of a due effect in a stored queue."""
+        self._unserved_since.setdefault(queue, self._clock.monotonic())
+
+    def note_caught_up(self) -> None:
+        """Note that the worker has claimed everything that it knows of."""
+        self._in_a_row = 0
+        for queue in list(self._unserved_since):
+            if queue not in self._due:
+                del self._unserved_since[queue]
+
+    def wait_s(self) -> float:
+        """Add notices for the queues that have waited long enough, and return the seconds until the next check."""
+        if not self._unserved_since or self._in_a_row >= _MAX_IN_A_ROW:
+            return math.inf
+        now = self._clock.monotonic()
+        waiting = dict(self._unserved_since)
+        wait_s = min(waiting.values()) + timings.OVERFLOW_WAIT_S - now
+        if wait_s > 0:
+            return wait_s
+        self._in_a_row += 1
+        for queue in waiting:
+            del self._unserved_since[queue]
+            if queue in self._due:
+                self.notices.append(queue)
+        return 0.0

@@ -125,7 +125,7 @@ class Unused(NamedTuple):
 
 
 class Ticket(NamedTuple):
-    """A reservation of several limiters at once; see `tickets.py`."""
+    """A reservation of several limiters at once; see `choice.py`."""
 
     holder: str
     """A stored queue in a whole limit's limiter, and an effect in any other."""

@@ -15,7 +15,7 @@ from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.workers import PEER_FOR, RECORD_INTERVAL, SILENT_AFTER
 from outbox_core.engine.mongo.client import LOCAL, server_now
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.store.workers_codec import WORKERS
+from outbox_core.engine.store.workers import WORKERS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -1,11 +1,13 @@
-"""The MongoDB connection: its options, the server's time, and when the driver may be interrupted.
+"""The MongoDB connection: its options, the server's features and time, and when the driver may be interrupted.
 
-Every option that correctness depends on is set explicitly.
+Every option that correctness depends on is set explicitly. The server is checked for what the outbox needs, because
+services that imitate MongoDB, such as DocumentDB, may not have it.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 import socket
 import sys
 from contextlib import contextmanager
@@ -17,6 +19,7 @@ from weakref import WeakKeyDictionary
 
 from bson.codec_options import CodecOptions, DatetimeConversion
 from pymongo import MongoClient
+from pymongo.errors import OperationFailure
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 from pymongo.uri_parser import parse_uri, split_options
@@ -24,10 +27,11 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.system import SystemClock
 from outbox_core.common.urls import split_scheme
-from outbox_core.engine.mongo.errors import NothingListensError, translated
+from outbox_core.engine.mongo.errors import REFUSALS, NothingListensError, translated
 from outbox_core.engine.mongo.joining import JoiningClient
 from outbox_core.engine.mongo.write_checks import checked_write
-from outbox_core.errors import ConfigurationError
+from outbox_core.engine.store.joins import aggregate_given
+from outbox_core.errors import ConfigurationError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -73,6 +77,23 @@ _DEFAULT_WAIT_S = 1.0
 _PROBE_INTERVAL_S = 0.1
 _answered: set[tuple[str, int]] = set()
 """The default address, once it has accepted a connection from this process or its parent."""
+
+_OLDEST_SERVER = (6, 0)
+_UNSUPPORTED = re.compile(
+    r"(?i)not (yet )?(support|implement)|unsupported|unrecognized|undefined variable|no such command"
+)
+_ADVICE = "use MongoDB 6.0 or newer, or Atlas; imitations such as DocumentDB and Cosmos DB are not supported"
+_UNKNOWN_HINT = "hint provided does not correspond to an existing index"
+INDEX_PENDING = "this needs an index that is not built yet; `outbox schema` builds it, or waits until it is built"
+_NO_DATABASE = 26
+"""What a router answers before the first schema step."""
+
+_VERSIONS = "schema_versions"
+_STAGES: list[dict[str, Any]] = [
+    {"$unionWith": {"pipeline": [{"$documents": [{"now": "$$NOW"}]}]}},
+    {"$lookup": {"from": _VERSIONS, "localField": "now", "foreignField": "_id", "pipeline": [], "as": "found"}},
+    {"$unionWith": {"coll": _VERSIONS, "pipeline": [{"$limit": 1}]}},
+]
 
 
 def _require_listener(address: tuple[str, int]) -> None:
@@ -250,3 +271,52 @@ def may_interrupt(frame: FrameType | None) -> bool:
             return True
         frame = frame.f_back
     return True
+
+
+@contextmanager
+def required_features() -> Iterator[None]:
+    """Translate the block's errors, with ConfigurationError for a command that the server does not support."""
+    with translated():
+        try:
+            yield
+        except OperationFailure as error:
+            text = str(error).partition(", full error")[0]
+            if _UNSUPPORTED.search(text):
+                raise ConfigurationError(
+                    f"the server lacks a feature that the outbox needs ({text:.200}); {_ADVICE}"
+                ) from None
+            raise
+
+
+def lacks_index(error: BaseException) -> bool:
+    """Return whether a translated error is that of a query whose index does not exist, or is still being built."""
+    return _UNKNOWN_HINT in str(error.__cause__)
+
+
+class UnlessIndexIsPending:
+    """Skips the rest of a `with` block if it needs an index that is still to be built."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        return isinstance(error, TransientError) and lacks_index(error)
+
+
+def require_fit(database: Database[dict[str, Any]]) -> None:
+    """Raise ConfigurationError if the server is too old, has no transactions, or lacks another feature."""
+    with required_features():
+        hello = database.command("hello")
+        version = tuple(database.client.server_info()["versionArray"][:2])
+        if "setName" not in hello and hello.get("msg") != "isdbgrid":
+            raise ConfigurationError(NOT_A_REPLICA_SET)
+        if version < _OLDEST_SERVER:
+            raise ConfigurationError(f"MongoDB {version[0]}.{version[1]} is too old; 6.0 or newer is needed")
+        if is_stand_in(database):
+            return
+        try:
+            aggregate_given(database, [{"now": "$$NOW"}], _STAGES).close()
+            database[_VERSIONS].update_one({"_id": {"$in": []}}, [{"$set": {"now": "$$NOW"}}])  # It matches nothing.
+        except OperationFailure as error:
+            if error.code not in {*REFUSALS, _NO_DATABASE}:  # Privileges are checked separately.
+                raise

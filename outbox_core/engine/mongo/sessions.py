@@ -2,6 +2,10 @@
 
 For an AsyncMongoClient, the outbox runs in a thread and passes each command in the session to the caller's event loop.
 Validation and error handling therefore exist once.
+
+A caller's client must reach the outbox's replica set or sharded cluster. Names cannot prove that: routers report none,
+two replica sets can have the same ones, and a restored snapshot has the ids of its original. Two clients match if they
+reach one server process, or if one reads what the other just wrote.
 """
 
 from __future__ import annotations
@@ -12,7 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from uuid import uuid4
 from weakref import WeakSet
 
 from pymongo.asynchronous.client_session import AsyncClientSession
@@ -25,9 +30,11 @@ from pymongo.write_concern import WriteConcern
 from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.process import PerProcess
 from outbox_core.common.wait_budget import queued
+from outbox_core.engine.model.stored_values import StoredValue
+from outbox_core.engine.mongo.client import LOCAL, database_of, estimated_now
 from outbox_core.engine.mongo.errors import REFUSALS, translated
 from outbox_core.engine.mongo.internals import options_of, set_write_concern
-from outbox_core.engine.mongo.same_cluster import require_same_cluster
+from outbox_core.engine.store.results_codec import RESULTS, value_document
 from outbox_core.errors import ConfigurationError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -44,6 +51,9 @@ _DEFAULT_KEPT = timedelta(minutes=1)
 
 _T = TypeVar("_T")
 _THREADS = 32
+
+_MARKER_KEPT = timedelta(hours=1)
+"""When a marker expires if its process dies before deleting it."""
 
 
 class CallersSessions:
@@ -225,3 +235,65 @@ async def wait_despite_cancel(future: asyncio.Future[Any], on_cancel: Callable[[
 
 _executor = PerProcess(lambda: ThreadPoolExecutor(_THREADS, "outbox-async"))
 """The process's threads. The driver needs the loop's default executor, so waiting there could deadlock."""
+
+
+class _Server(NamedTuple):
+    """The server that answers a client. A router has no set name and no members."""
+
+    set_name: str
+    members: frozenset[str]
+    process_id: object
+
+    def __str__(self) -> str:
+        return f"{self.set_name} ({', '.join(sorted(self.members))})" if self.set_name else "a sharded cluster"
+
+
+def require_same_cluster(database: Database[dict[str, Any]], client: MongoClient[Any]) -> bool:
+    """Raise InvalidInputError if the client reaches other data than `database`. May raise TransientError.
+
+    Returns False if only the names could be compared, because a user lacks access to the marker.
+    """
+    with translated():
+        theirs = _server(client)
+        ours = _server(database.client)
+        if theirs.set_name != ours.set_name or (ours.members and theirs.members.isdisjoint(ours.members)):
+            raise InvalidInputError(
+                f"session: its client is connected to {theirs}, the outbox to {ours}; a transaction cannot span the two"
+            )
+        if ours.process_id is not None and ours.process_id == theirs.process_id:
+            return True
+        try:
+            shared = _reads_marker(database, client)
+        except OperationFailure as error:
+            if error.code not in REFUSALS:
+                raise
+            return False
+    if not shared:
+        raise InvalidInputError(
+            f"session: its client is connected to {theirs} that is not the outbox's; a transaction cannot span the "
+            "two, so use a client of the cluster in OUTBOX_MONGO_URL"
+        )
+    return True
+
+
+def _server(client: MongoClient[Any]) -> _Server:
+    hello = client.admin.command("hello")
+    process_id = hello.get("topologyVersion", {}).get("processId")
+    return _Server(str(hello.get("setName", "")), frozenset(hello.get("hosts", ())), process_id)
+
+
+def _reads_marker(database: Database[dict[str, Any]], client: MongoClient[Any]) -> bool:
+    """Write a marker with the outbox's client, and look for it with the caller's, outside its transaction."""
+    key = f"outbox-marker-{uuid4().hex}"
+    theirs = database_of(client, database.name)
+
+    def is_found() -> bool:
+        """Use a command, because `find_one` would join the transaction of an asynchronous step."""
+        reply = theirs.command("find", RESULTS, filter={"_id": key}, readConcern=LOCAL.document)
+        return bool(reply["cursor"]["firstBatch"])
+
+    is_found()  # A user who may not read is refused before anything is written.
+    database[RESULTS].insert_one(value_document(key, StoredValue("", ""), estimated_now(database), _MARKER_KEPT))
+    found = is_found()
+    database[RESULTS].delete_one({"_id": key})
+    return found

@@ -16,7 +16,7 @@ from outbox_core.engine.extending import Accepting
 from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.job import Job, Result
 from outbox_core.engine.model.outcomes import Failed, Hung, PassedOver, Postponed, Refused, Rerouted
-from outbox_core.engine.run.coroutines import await_left_threads
+from outbox_core.engine.run.event_loop import await_left_threads
 from outbox_core.engine.run.revocations import apply_revocations, jobs_to_check
 from outbox_core.engine.run.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError

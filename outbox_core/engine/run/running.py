@@ -16,7 +16,7 @@ from outbox_core.common.user_code import catchable, log_failure, reraise_shutdow
 from outbox_core.engine.model.causes import RunningWork, current_work
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.outcomes import Failed, PassedOver, Postponed, RunRecord, bounded
-from outbox_core.engine.run.coroutines import time_limits
+from outbox_core.engine.run.event_loop import time_limits
 from outbox_core.engine.telemetry.meters import Alarm, Target, TargetKind
 from outbox_core.errors import BotOverstayedError, DefinitiveError, RetryLater
 

@@ -26,7 +26,7 @@ REFUSED_STREAM_S = 30.0
 """The wait before a stream that lacks a privilege is tried again, because an operator may grant it."""
 
 STANDBY_S = 5.0
-"""The idle time after which a worker may go on standby (see `standby.py`), and the gap between its polls there."""
+"""The idle time after which a worker may go on standby (see `Standby`), and the gap between its polls there."""
 
 STANDBY_CHECK_S = 1.25
 """The gap between checks for overdue effects on standby. With it, a lost wake-up costs under two seconds."""

@@ -4,6 +4,12 @@ Every write is fenced: it matches an effect only while that has the job's `claim
 `send_invoice` after worker B has reclaimed it, A's write changes nothing, and A's follow-on tasks, such as the next
 task of a chain, are not stored. No clock decides whether an outcome is too late, so a write can be retried for any
 length of time.
+
+`CombinedCommit` is a fast path, which writes a few outcomes, their follow-on tasks and the steps that they end with one
+command in a transaction. It assumes that no task is revoked, to be undone or stored already, and that no claim is lost.
+If an assumption is wrong, the transaction is aborted, and `OutcomeWriter` starts again with a command for each write.
+
+A task whose outcome MongoDB can never accept fails, and does not run again (E59).
 """
 
 from __future__ import annotations
@@ -11,33 +17,55 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
 from outbox_core.common.ids import task_key
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.limits.claiming.refunds import announce_finished, note_freed
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import LAUNCH_KEYS
 from outbox_core.engine.model.hints import hint_due, hint_queue, hint_tasks
-from outbox_core.engine.model.outcomes import DropReason
+from outbox_core.engine.model.outcomes import DropReason, Failed, settlement
 from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, UNFINISHED, State
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.settle.combined import CombinedCommit, Committed, StartReading
-from outbox_core.engine.settle.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
 from outbox_core.engine.store.protocols import Marked
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.engine.telemetry.context import bound
 from outbox_core.engine.telemetry.meters import Count
-from outbox_core.engine.workflows.chords import ChordState, ending_call, past_deadline, with_deferred_checks
-from outbox_core.engine.workflows.ending import follow_ons_of_revoked
+from outbox_core.engine.workflows.chord_writes import ChordEnded
+from outbox_core.engine.workflows.chords import (
+    ChordState,
+    ending_call,
+    past_deadline,
+    with_deferred_checks,
+    without_needless_checks,
+)
+from outbox_core.engine.workflows.ending import (
+    REFUSED_OUTCOME,
+    calls_after_outcome,
+    failing_after_run,
+    follow_ons_of_revoked,
+)
+from outbox_core.engine.workflows.resuming import resuming_call, resumption_of
 from outbox_core.engine.workflows.store.undos import Undoing
 from outbox_core.engine.workflows.store.unread import log_unread
-from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, TransientError, UnstorableRowError
+from outbox_core.errors import (
+    ClaimLostError,
+    InvalidInputError,
+    OutboxError,
+    TooLargeForCacheError,
+    TransientError,
+    UnstorableRowError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from contextlib import AbstractContextManager
+    from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.limits.lasting import LastingPermit
@@ -49,9 +77,19 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.store.protocols import Claims
     from outbox_core.engine.store.store import Stores
+    from outbox_core.engine.workflows.chord_writes import Part
     from outbox_core.engine.workflows.resuming import Resumption
 
 _log = logging.getLogger("outbox.slice")
+
+StartReading: TypeAlias = "Callable[[Callable[[], Any]], Callable[[], Any]]"
+"""Starts a read, and returns a function that gives its result. In a worker, the read runs in the background."""
+
+_MAX_CALLS = 16
+"""The most calls in one command. It stores them by upserts, which beyond this cost more than the commands saved."""
+
+REFUSALS = (InvalidInputError, UnstorableRowError, TooLargeForCacheError, UnicodeEncodeError)
+"""The errors that no retry can cure, if an outcome that is written alone causes them."""
 
 
 class OutcomeWriter:
@@ -360,3 +398,103 @@ def _warn(job: Job, text: str) -> None:
     effect = job.effect
     with bound(worker=job.worker, claim_id=job.claim_id, tenant=effect.tenant_id, effect_id=effect.effect_id):
         _log.warning("tenant %s: %s %s", effect.tenant_id, effect.label, text)
+
+
+class Committed(NamedTuple):
+    """What a transaction has stored together with a group of outcomes."""
+
+    calls: Sequence[NewTask]
+    """The follow-on calls."""
+    checks: Mapping[tuple[str, str], NewTask]
+    """The calls that check whether a chord has ended, by the ids of the tenant and the chord."""
+    stored: Enqueued
+    resumptions: Sequence[Resumption] = ()
+    """The tasks that waited in `step.call`, and that the outcomes have resumed."""
+
+
+class CombinedCommit:
+    """One attempt to store a group of outcomes with the combined command."""
+
+    def __init__(self, effects: MongoEffectStore, finished: Sequence[Finished]) -> None:
+        self._effects = effects
+        self._finished = finished
+        resuming = [resuming_call(one.job.effect, one.follow_ons) for one in finished]
+        self._resuming = {call.task_id: call for call in resuming if call}
+        others = [call for one in finished for call in one.follow_ons if call.task_id not in self._resuming]
+        self._calls, self._checks = with_deferred_checks(others)
+        self._inserted = without_needless_checks(self._calls)
+
+    def is_possible(self) -> bool:
+        """Return whether the command can be tried: the calls are few and, as far as is known, only need inserting."""
+        calls = [call for one in self._finished if (call := one.job.effect.call)]
+        if len(self._inserted) > _MAX_CALLS or any(call.revoked or call.continues for call in calls):
+            return False
+        task_ids = [call.task_id for call in self._inserted] + [_part(one).caller_id for one in self._resuming.values()]
+        needs_reads = any(call.key or call.unique or call.replaces or call.chunks for call in self._calls)
+        return not needs_reads and len(set(task_ids)) == len(task_ids)
+
+    def commit(
+        self, transaction: Transaction, claims: Claims, starting: Starting, start_reading: StartReading
+    ) -> Committed | None:
+        """Write the outcomes and commit. Returns None if an assumption was wrong, and the caller must then abort."""
+        effects = self._effects
+        may_be_revoked = [call for call in self._inserted if call.revocation_keys()]
+        revocations: Callable[[], Mapping[str, datetime]] = dict
+        if may_be_revoked:
+            revocations = start_reading(partial(effects.revocations_of, may_be_revoked))
+        resumptions = self._write_chords(transaction, start_reading)
+        if len(resumptions) < len(self._resuming):
+            return None
+        with starting([*startable_calls(self._inserted), *(one.startable for one in resumptions)]) as start:
+            stored = effects.settle_with_calls(transaction, claims, self._inserted, resumptions, start.holders)
+            revoked_at = revocations()
+            if stored is None or any(call.is_revoked(revoked_at) for call in may_be_revoked):
+                return None
+            start.claimed = stored.claimed
+            transaction.commit()
+        return Committed(self._calls, self._checks, stored, resumptions)
+
+    def _write_chords(self, transaction: Transaction, start_reading: StartReading) -> list[Resumption]:
+        """Write to the chords, and end those of the resumed callers. Returns the callers that can be resumed."""
+        effects = self._effects
+        resuming = list(self._resuming.values())
+        parts = {task_key(call.tenant_id, _part(call).caller_id): _part(call) for call in resuming}
+        read_callers = start_reading(partial(effects.suspended_tasks, parts)) if parts else dict[str, Any]
+        ends = [replace(call, chord_write=ChordEnded(_part(call).chord_id, True, DONE_TTL)) for call in resuming]
+        effects.write_chords([*self._calls, *resuming, *ends], transaction)
+        callers = read_callers()
+        now = self._finished[0].job.now()
+        found = [resumption_of(callers.get(effect_id), part, now) for effect_id, part in parts.items()]
+        return [one for one in found if one is not None]
+
+
+def _part(call: NewTask) -> Part:
+    return cast("Part", call.chord_write)
+
+
+def fail_refused(runtime: EngineRuntime, finished: Finished, error: Exception) -> bool:
+    """Replace an outcome that MongoDB has refused with a failure, and return whether there is anything new to write.
+
+    If the failure is refused too, each further call of this function drops one of its follow-on calls. The calls that
+    report to chords are dropped last.
+    """
+    if finished.written or (finished.is_refused and not finished.follow_ons):
+        return False
+    if finished.is_refused:
+        finished.follow_ons = finished.follow_ons[1:]
+        return True
+    effect = finished.job.effect
+    failed = Failed(f"{REFUSED_OUTCOME}: {cause_of(error)}", definitive=True, error_class=type(error).__name__)
+    settled = settlement(effect, failed, finished.job.now(), runtime.limits, jitter=1.0)
+    finished.settlement = replace(settled, ran=finished.settlement.ran)
+    finished.follow_ons = [
+        *failing_after_run(runtime.entropy, effect, settled.error),
+        *calls_after_outcome(runtime.entropy, effect, settled, ()),
+    ]
+    finished.is_refused = True
+    return True
+
+
+def cause_of(error: Exception) -> str:
+    """Describe a refusal without the server's whole response, which may quote the document."""
+    return str(error).partition(", full error")[0]

@@ -6,14 +6,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from bson import ObjectId
+from pydantic import Field
 
 from outbox_core.common.ids import join_key
+from outbox_core.common.times import Time
+from outbox_core.engine.model.operator_request import MAX_WHY_CHARS
 from outbox_core.engine.mongo.client import server_now
+from outbox_core.engine.mongo.decoding import StoredDocument, Text
 from outbox_core.engine.mongo.documents import decode, raw
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import session_of
-from outbox_core.engine.store.audit_codec import AuditRecord, audit_document
 from outbox_core.engine.store.effects_codec import AUDIT
 from outbox_core.errors import ContentionError, InvalidInputError
 
@@ -110,3 +113,40 @@ def audited(transaction: Transaction, tenant_id: str, keys: Sequence[str]) -> fr
         found = transaction.database[AUDIT].find(query, {"_id": 1}, session=session_of(transaction))
         recorded = {record["_id"] for record in found.hint([("_id", 1)]).batch_size(len(keys) + 1)}
     return frozenset(key for key in keys if join_key(tenant_id, key) in recorded)
+
+
+class AuditRecord(StoredDocument):
+    """What was done, to what, by whom and why. `subject` is a card, or a consumer; `detail` holds ids and counts."""
+
+    audit_id: str = Field(alias="_id")
+    tenant_id: str
+    code: str
+    subject: Text = ""
+    at: Time
+    by: Text = ""
+    why: Text = ""
+    detail: dict[str, str | int] = {}
+
+
+def audit_document(  # noqa: PLR0913 - one argument per stored field
+    tenant_id: str,
+    *,
+    key: str,
+    code: str,
+    subject: str,
+    at: datetime,
+    by: str,
+    why: str,
+    detail: Mapping[str, str | int],
+) -> dict[str, Any]:
+    """Build the document for an audit record."""
+    return {
+        "_id": join_key(tenant_id, key),
+        "tenant_id": tenant_id,
+        "code": code,
+        "subject": subject,
+        "at": at,
+        "by": by[:MAX_WHY_CHARS],
+        "why": why[:MAX_WHY_CHARS],
+        "detail": dict(detail),
+    }

@@ -9,7 +9,7 @@ from outbox_core.common.ids import require_own
 from outbox_core.engine.model.chunks import CHUNK_CHECK, distinct
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.chords_mongo import CHORDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -7,7 +7,7 @@ A claim has up to three steps:
 3. Read back the effects that have the `claim_id`, unless the write has already shown which they are.
 
 Only the second step decides who gets an effect. If workers A and B both read `send_invoice` as a candidate and A writes
-first, B's write does not match it. If A then dies, `reclaiming.py` makes the call pending when its lease has expired.
+first, B's write does not match it. If A then dies, `leases.py` makes the call pending when its lease has expired.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from outbox_core.engine.mongo.documents import decode, decode_leniently, ids_of,
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
 from outbox_core.engine.mongo.locks import claimable, locked_among
-from outbox_core.engine.pauses.store.effects_mongo import unrunnable_filter
+from outbox_core.engine.pauses.store.pauses_mongo import unrunnable_filter
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS, decode_effect
 from outbox_core.engine.store.queues_codec import one_queue

@@ -29,9 +29,8 @@ from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import insert_all, insert_in_order, insert_missing
 from outbox_core.engine.mongo.transactions import collection_in, session_of
-from outbox_core.engine.pauses.store.effects_mongo import Pausing
+from outbox_core.engine.pauses.store.pauses_mongo import Pausing
 from outbox_core.engine.store.claiming import Claiming
-from outbox_core.engine.store.combined import CombinedWrites
 from outbox_core.engine.store.effects_codec import (
     claimed_fields,
     claimed_task_document,
@@ -39,13 +38,14 @@ from outbox_core.engine.store.effects_codec import (
     effect_document,
     task_document,
 )
-from outbox_core.engine.store.reclaiming import Reclaiming
+from outbox_core.engine.store.leases import Reclaiming
+from outbox_core.engine.store.outcomes import CombinedWrites
 from outbox_core.engine.store.revocations import Revocations
 from outbox_core.engine.workflows.chords import without_needless_checks
 from outbox_core.engine.workflows.stand_ins import continued_retention
 from outbox_core.engine.workflows.store.chords_mongo import Chords
 from outbox_core.engine.workflows.store.steps_codec import WORKFLOW_FIELDS
-from outbox_core.engine.workflows.store.undos_mongo import UndoWrites
+from outbox_core.engine.workflows.store.steps_mongo import UndoWrites
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.locks import locked_ids
-from outbox_core.engine.pauses.store.effects_mongo import unrunnable_filter
+from outbox_core.engine.pauses.store.pauses_mongo import unrunnable_filter
 from outbox_core.engine.store.announcing import Announcing
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.polling import Polling, in_queues

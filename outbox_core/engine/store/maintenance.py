@@ -28,7 +28,7 @@ from outbox_core.engine.store.leases import MongoLeases
 from outbox_core.engine.store.sweep_codec import UNDO_CHECKED, UNDO_MISSED, deadline_passed
 from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
 from outbox_core.engine.workflows.pages import is_page
-from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.chords_mongo import CHORDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

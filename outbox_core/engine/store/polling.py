@@ -31,12 +31,12 @@ from outbox_core.engine.model.stored_queues import StoredQueue, queue_prefixes
 from outbox_core.engine.model.workers import PEER_FOR
 from outbox_core.engine.mongo.client import compressed, estimated_now
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.pauses.store.pauses_codec import IS_OVER, PAUSES, scopes_of
+from outbox_core.engine.pauses.store.pauses_mongo import IS_OVER, PAUSES, scopes_of
 from outbox_core.engine.store.effects_codec import REVOCATIONS, revocation_times
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.engine.store.sweep_codec import UNDO_MISSED, deadline_passed
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
-from outbox_core.engine.store.workers_codec import WORKERS, decode_peer
+from outbox_core.engine.store.workers import WORKERS, decode_peer
 from outbox_core.errors import AccessDeniedError
 
 if TYPE_CHECKING:

@@ -12,9 +12,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.events.following.store import LogCounter
 from outbox_core.events.model import Event, Horizon, Undecodable
-from outbox_core.events.store.feed import MongoEventFeed
+from outbox_core.events.store.feed import LogCounter, MongoEventFeed
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 
 if TYPE_CHECKING:
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Clock
     from outbox_core.engine.store.store import Store
     from outbox_core.events.following.follower import Follower
-    from outbox_core.events.following.store import SizedEntry
+    from outbox_core.events.store.feed import SizedEntry
 
 STALL_S = 1.0
 """While committed events cannot be delivered, `on_gap` is called at this interval."""

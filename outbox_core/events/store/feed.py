@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text, stored_time
@@ -14,7 +14,6 @@ from outbox_core.engine.mongo.client import LOCAL, TOLERANT
 from outbox_core.engine.mongo.documents import decode_leniently, raw, whole_number
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.events.following.store import LogCounter, SizedEntry
 from outbox_core.events.model import Event, Horizon, missing_between
 from outbox_core.events.store.log import aggregate_hinted, decode_entry
 
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.store.store import Store
+    from outbox_core.events.model import LogEntry
 
 _BATCH = 10_000
 _TENANTS_PER_COMMAND = 200
@@ -118,3 +118,20 @@ def _within(seqs: Mapping[str, range]) -> dict[str, Any]:
 
 def _number(document: Mapping[str, Any], name: str) -> int:
     return whole_number(document.get(name)) or 0
+
+
+class LogCounter(NamedTuple):
+    """The state of a tenant's sequence numbers."""
+
+    last_seq: int
+    """The highest number that has been allocated. Its event may not have committed."""
+
+    numbered_at: datetime | None
+    """The server time of that allocation."""
+
+
+class SizedEntry(NamedTuple):
+    """An entry of a log, with the number of bytes that were read for it."""
+
+    entry: LogEntry
+    size: int

@@ -12,10 +12,10 @@ from outbox_core.common.ids import join_key
 from outbox_core.common.limits import FILL_TIME, MAX_COMMAND_ROWS, MAX_EVENT_BATCH
 from outbox_core.engine.model.causes import is_batch_source
 from outbox_core.engine.model.effect import BOARD
+from outbox_core.engine.mongo.client import UnlessIndexIsPending, lacks_index
 from outbox_core.engine.mongo.decoding import document_id, why_invalid
 from outbox_core.engine.mongo.documents import decode, decode_leniently, raw, whole_number
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending, lacks_index
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import Rejection, insert_all, upserted
 from outbox_core.engine.mongo.locks import can_insert

@@ -25,14 +25,15 @@ from outbox_core.engine.pauses.scopes import (
     may_hold_tasks,
     scopes_of_subscription,
 )
-from outbox_core.engine.pauses.store.pauses_codec import (
+from outbox_core.engine.pauses.store.pauses_mongo import (
+    ACTIVE,
     IS_OVER,
     PAUSES,
     SUBSCRIPTION_KINDS,
+    MongoPauseReads,
     PauseDocument,
     lifted_pauses,
 )
-from outbox_core.engine.pauses.store.pauses_mongo import ACTIVE, MongoPauseReads
 from outbox_core.engine.store.audit import audited, write_audit
 from outbox_core.engine.store.transitions_codec import NOW, before_now
 from outbox_core.errors import InvariantError, SubscriptionNotFoundError

@@ -14,7 +14,7 @@ from outbox_core.common.ids import require_own
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import EVENTS_KEY
-from outbox_core.engine.keys.store.staged_codec import first_batch, next_positions, relayed_update, unstage_update
+from outbox_core.engine.keys.store.staged_mongo import first_batch, next_positions, relayed_update, unstage_update
 from outbox_core.engine.model.states import RELAY_STAGED, UNSTAGE, State
 from outbox_core.engine.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
 from outbox_core.engine.mongo.errors import DUPLICATE_KEY, translated

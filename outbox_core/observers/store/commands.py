@@ -18,7 +18,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.transactions import session_of, transacted
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
-from outbox_core.engine.pauses.store.pauses_codec import CURSORS
+from outbox_core.engine.pauses.store.pauses_mongo import CURSORS
 from outbox_core.engine.store.audit import audited, fresh_key, write_audit
 from outbox_core.engine.store.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.engine.store.joins import aggregate_given

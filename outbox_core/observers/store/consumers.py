@@ -14,7 +14,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.pauses.scopes import AUDIT_PAUSED, AUDIT_RESUMED
-from outbox_core.engine.pauses.store.pauses_codec import CURSORS, PAUSES
+from outbox_core.engine.pauses.store.pauses_mongo import CURSORS, PAUSES
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import ContentionError, DefinitiveError, InvariantError, LeaseLostError, LetterNotFoundError
 from outbox_core.events.store.pauses import write_pause, write_resumption

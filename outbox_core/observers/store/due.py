@@ -9,7 +9,7 @@ from bson import ObjectId
 
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
-from outbox_core.engine.pauses.store.pauses_codec import CURSORS
+from outbox_core.engine.pauses.store.pauses_mongo import CURSORS
 from outbox_core.engine.store.transitions_codec import NOW
 from outbox_core.errors import TransientError
 from outbox_core.observers.consumers import LetterState

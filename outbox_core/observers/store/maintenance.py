@@ -9,7 +9,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
-from outbox_core.engine.pauses.store.pauses_codec import CURSORS
+from outbox_core.engine.pauses.store.pauses_mongo import CURSORS
 from outbox_core.engine.store.effects_codec import AUDIT
 from outbox_core.observers.consumers import LetterState
 from outbox_core.observers.store.codec import LETTERS, SEQUENCES

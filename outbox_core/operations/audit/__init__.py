@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.store.store import Tenant
     from outbox_core.subscriptions.runtime import Runtime
-    from outbox_core.tasks.store.effects.model import CreatedEffect
+    from outbox_core.tasks.store.effects.reading import CreatedEffect
 
     RepairCallback = Callable[[Sequence[Finding], datetime], Mapping[str, Repair]]
     AuditProgress = Callable[[str, int, int], object]

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import JournalEntry
-    from outbox_core.tasks.store.effects.model import CreatedEffect
+    from outbox_core.tasks.store.effects.reading import CreatedEffect
 
 
 _MARGIN = timedelta(hours=1)

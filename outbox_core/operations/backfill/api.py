@@ -47,8 +47,7 @@ class BackfillMethods(OperatorMethods):
         Raises SubscriptionNotFoundError or InvalidInputError before it changes anything.
         """
         from outbox_core.engine.model.operator_request import operator_request
-        from outbox_core.operations.backfill.running import Backfill
-        from outbox_core.operations.backfill.selecting import event_range, require_subscription
+        from outbox_core.operations.backfill.running import Backfill, event_range, require_subscription
 
         require_callbacks(progress=progress, stopping=stopping)
         if again not in (True, False):

@@ -1,37 +1,54 @@
-"""Run a backfill over tenants' logs, one page at a time, so that its memory does not depend on its size."""
+"""Run a backfill over tenants' logs, one page at a time, so that its memory does not depend on its size.
+
+What it covers is validated first: its events, and its subscription in each tenant. It also finds the tasks that had a
+subscriber's events before that subscriber, under its former name or before a type was moved.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from datetime import datetime, timedelta
+from difflib import get_close_matches
 from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
+from outbox_core.common.ids import is_text
 from outbox_core.common.scanning import note_scanned
+from outbox_core.common.times import as_time
 from outbox_core.engine.model.dead_letters import MAX_REPORTED_FAILURES
 from outbox_core.engine.model.repeats import LaunchName
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.client import UnlessIndexIsPending
 from outbox_core.engine.store.audit import MongoAuditLog
-from outbox_core.errors import AccessDeniedError, OutboxError, TransientError
+from outbox_core.errors import (
+    AccessDeniedError,
+    InvalidInputError,
+    OutboxError,
+    SubscriptionNotFoundError,
+    TransientError,
+)
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
-from outbox_core.operations.backfill.former import count_by_former_subscriber
+from outbox_core.events.store.model import EventRange
+from outbox_core.events.subscriptions import mismatch, require_readable
 from outbox_core.operations.backfill.report import BackfillReport
-from outbox_core.operations.backfill.selecting import subscription_in
 from outbox_core.operations.events.store.model import EventFilter
 from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.replay import with_retries
 from outbox_core.subscriptions.backfill import EventGiver
+from outbox_core.subscriptions.past_matches import past_receivers
 from outbox_core.subscriptions.store.declarations import MongoDeclarations
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions, SharedSubscriptions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.store.model import Declaration, EventRange
+    from outbox_core.events.store.model import Declaration
+    from outbox_core.events.subscriptions import Subscription
     from outbox_core.subscriptions.runtime import Runtime
 
 AUDIT_BACKFILLED = "subscription:backfilled"
@@ -40,6 +57,8 @@ _T = TypeVar("_T")
 _PAGE = 200
 _SCANNED = 10_000
 """The most log entries that one read examines, however few of them are in the range."""
+
+_MILLISECOND = timedelta(milliseconds=1)
 
 
 class Backfill:
@@ -185,3 +204,82 @@ class Backfill:
 def _floor(store: Tenant) -> int:
     cursor = store.part(MongoDrainProgress).look()
     return cursor.floor if cursor else 0
+
+
+def event_range(since: object, until: object, types: object, now: datetime) -> EventRange:
+    """Build the range of a backfill. Without `until`, it includes the present. Raises InvalidInputError."""
+    start = as_time("since", since, lambda: now)
+    end = now + _MILLISECOND if until is None else as_time("until", until, lambda: now)
+    if start >= end:
+        bound = "now" if until is None else "until"
+        raise InvalidInputError(f"since: {start:%Y-%m-%dT%H:%M:%SZ} is not earlier than {bound}")
+    return EventRange(start, end, _types(types))
+
+
+def _types(given: object) -> tuple[str, ...]:
+    if given is None:
+        return ()
+    types = given if isinstance(given, list | tuple | set | frozenset) else [given]
+    if not all(isinstance(one, str) and one and is_text(one) for one in types):
+        raise InvalidInputError(f"type: {given!r:.60} is not an event type or a list of them")
+    return tuple(map(str, types))
+
+
+def subscription_in(store: Store, tenant_id: str, sub_id: str) -> Subscription | None:
+    """Return the subscription that applies to a tenant. Raises InvalidInputError if it is unreadable or a one-shot."""
+    found = store.tenant(tenant_id).part(MongoSubscriptions).get([sub_id]).get(sub_id)
+    if found is None:
+        return None
+    subscription = require_readable(found, tenant_id, sub_id)
+    if subscription.consume_labels:
+        raise InvalidInputError(
+            f"subscription {sub_id!r} of tenant {tenant_id} is a one-shot, which cannot be backfilled because it "
+            "consumes labels; add the label to a card again to run it"
+        )
+    return subscription
+
+
+def require_subscription(store: Store, sub_id: str, tenant_ids: Iterable[str], place: str) -> None:
+    """Raise unless the subscription is for all tenants or one of these has it, and it can be backfilled."""
+    of_all = {one.sub_id: one for one in store.part(SharedSubscriptions).all()}
+    exists = sub_id in of_all
+    is_enabled = exists and of_all[sub_id].enabled
+    for tenant_id in tenant_ids:
+        if is_enabled:
+            return
+        if subscription := subscription_in(store, tenant_id, sub_id):
+            exists = True
+            is_enabled |= subscription.enabled
+    if not exists:
+        similar = get_close_matches(sub_id, of_all, n=1, cutoff=0.8)
+        advice = f"did you mean {similar[0]!r}?" if similar else "for a new task with `on`, start its worker first"
+        raise SubscriptionNotFoundError(f"there is no subscription {sub_id!r} in {place}; {advice}")
+    if not is_enabled:
+        is_declared = sub_id in of_all and of_all[sub_id].declared
+        advice = "start a worker that declares it" if is_declared else "enable it first"
+        raise InvalidInputError(f"subscription {sub_id!r} is not enabled in {place}; {advice}")
+
+
+def count_by_former_subscriber(
+    store: Tenant, declarations: Mapping[str, Declaration], sub_id: str, events: Sequence[Event]
+) -> Counter[str]:
+    """Count the events, given in order, that each other task of the service has had and no longer subscribes to."""
+    counts: Counter[str] = Counter()
+    own = declarations.get(sub_id)
+    if own is None or not events:
+        return counts
+    matched = past_receivers(store, events)
+    for event in events:
+        backfilled = {name.sub_id for name in event.backfilled_launches}
+        others = (matched[event.seq] | backfilled) - {sub_id}
+        counts.update(one for one in others if one in declarations and _has_given_up(declarations[one], own, event))
+    return counts
+
+
+def _has_given_up(other: Declaration, own: Declaration, event: Event) -> bool:
+    former = other.subscription
+    if other.service.differs_from(own.service):
+        return False
+    if not former.enabled or mismatch(former, event.attributes) is not None:
+        return True
+    return any(one.sub_id == former.sub_id and one.moves(event.attributes) for one in own.subscription.predecessors)

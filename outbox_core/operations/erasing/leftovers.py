@@ -9,7 +9,7 @@ from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.common.pages import pages_of
 from outbox_core.engine.model.outcomes import ENQUEUED
 from outbox_core.engine.model.remains import MAX_LISTED, Remains
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.client import UnlessIndexIsPending
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.results import ordinary_ids
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources

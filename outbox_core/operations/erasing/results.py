@@ -25,7 +25,7 @@ from outbox_core.engine.workflows.places import root_key
 from outbox_core.engine.workflows.steps import plain_message
 from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
-from outbox_core.operations.tasks.narrowing import first_tasks
+from outbox_core.operations.tasks.reading import first_tasks
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 from outbox_core.tasks.display import one_line

@@ -13,7 +13,7 @@ from outbox_core.common.pages import pages_of
 from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.effect import ACCUMULATE
 from outbox_core.engine.model.states import State
-from outbox_core.engine.workflows.store.undo_data import uncalled_undos
+from outbox_core.engine.workflows.store.undos import uncalled_undos
 from outbox_core.operations.erasing.leftovers import Leftovers
 from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, end_abandoned, obstacle_in

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.causes import batch_source, is_batch_source
 from outbox_core.engine.model.states import State
-from outbox_core.engine.workflows.store.undo_data import uncalled_undos
+from outbox_core.engine.workflows.store.undos import uncalled_undos
 from outbox_core.operations.erasing.relatives import batch_ids
 from outbox_core.operations.tasks.lookup import by_tenant
 

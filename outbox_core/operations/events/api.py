@@ -62,6 +62,6 @@ class EventOperatorMethods(TaskOperatorMethods):
 
         Raises EventNotFoundError if it is not stored, and InvalidInputError if several tenants have the id.
         """
-        from outbox_core.operations.events.lookup import event_detail
+        from outbox_core.operations.events.reading import event_detail
 
         return event_detail(self.store, as_id(event_id), self._tenant_id(tenant))

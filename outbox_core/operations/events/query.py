@@ -15,9 +15,8 @@ from outbox_core.operations.dead_letters import dead_filter, require_limit
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.erasing.searching import CountingSearch
 from outbox_core.operations.events.erasing import EventEraser, note_searched_tasks
-from outbox_core.operations.events.lookup import find_event
 from outbox_core.operations.events.model import EventPage
-from outbox_core.operations.events.reading import cursor_of, parse_cursor
+from outbox_core.operations.events.reading import cursor_of, find_event, parse_cursor
 from outbox_core.operations.events.started import describe_events
 from outbox_core.operations.events.store.model import EventFilter, LogPosition
 

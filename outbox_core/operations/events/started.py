@@ -16,7 +16,7 @@ from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.outcomes import ENQUEUED, REMATCHED
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.model.states import State
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.client import UnlessIndexIsPending
 from outbox_core.operations.events.model import StartedWork, StoredEvent
 from outbox_core.operations.events.store.search import MongoEventSearch
 from outbox_core.operations.explain.model import skip_text

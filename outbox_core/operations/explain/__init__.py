@@ -45,7 +45,6 @@ from outbox_core.operations.explain.model import (
     describe_match,
     skip_text,
 )
-from outbox_core.operations.explain.obstacles import obstacles
 from outbox_core.operations.explain.steps import (
     NONE_EARLIER,
     EarlierSteps,
@@ -56,8 +55,9 @@ from outbox_core.operations.explain.steps import (
     describe_wait,
 )
 from outbox_core.operations.explain.task import own_reasons, task_status
+from outbox_core.operations.explain.waiting import obstacles
 from outbox_core.operations.listing import event_id_of
-from outbox_core.subscriptions.backfill_launches import launch_ids_of
+from outbox_core.subscriptions.backfill import launch_ids_of
 from outbox_core.subscriptions.matching import MATCHING_SKIPS
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.display import one_line
@@ -69,7 +69,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.pauses.scopes import Pause
-    from outbox_core.engine.store.audit_codec import AuditRecord
+    from outbox_core.engine.store.audit import AuditRecord
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store.model import JournalEntry

@@ -29,9 +29,9 @@ from outbox_core.operations.explain.model import (
     nearness,
     skip_text,
 )
-from outbox_core.operations.explain.obstacles import obstacles
+from outbox_core.operations.explain.waiting import obstacles
 from outbox_core.operations.listing import effects_of, event_id_of, seqs_by_event_id
-from outbox_core.subscriptions.backfill_launches import launch_ids_of
+from outbox_core.subscriptions.backfill import launch_ids_of
 from outbox_core.subscriptions.matching import MATCHING_SKIPS
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 

@@ -14,14 +14,21 @@ from outbox_core.common.handlers import load_bots
 from outbox_core.common.ids import TASKS
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.model.workers import Service
+from outbox_core.engine.mongo.client import lacks_index
 from outbox_core.engine.mongo.errors import has_timed_out
-from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.telemetry.meters import Alarm
 from outbox_core.engine.workflows.versions import UNDECLARED
 from outbox_core.errors import AccessDeniedError, OutboxError, UnreachableError
-from outbox_core.operations.events.unmatched import unmatched_types
-from outbox_core.operations.health.clock import clock_difference, future_times
-from outbox_core.operations.health.observers import observers_without_consumers, unobserved_deletes
+from outbox_core.operations.events.reading import unmatched_types
+from outbox_core.operations.health.checks import (
+    CheckResult,
+    clock_difference,
+    describe_storage,
+    finding_of,
+    future_times,
+    observers_without_consumers,
+    unobserved_deletes,
+)
 from outbox_core.operations.health.overdue import (
     OVERDUE_AFTER,
     OverdueCalls,
@@ -29,9 +36,7 @@ from outbox_core.operations.health.overdue import (
     overdue_events,
     overdue_schedules,
 )
-from outbox_core.operations.health.results import CheckResult, finding_of
 from outbox_core.operations.health.services import Services
-from outbox_core.operations.health.storage import describe_storage
 from outbox_core.operations.health.store.deployment import (
     bots_in_use,
     data_members,

@@ -14,10 +14,8 @@ from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.events.store.schedules import MongoSchedules
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.history import span
-from outbox_core.operations.explain.limits import limit_use
-from outbox_core.operations.explain.obstacles import obstacles
-from outbox_core.operations.explain.reasons import Fault, Unhindered
-from outbox_core.operations.health.results import MAX_LISTED, CheckResult
+from outbox_core.operations.explain.waiting import Fault, Unhindered, limit_use, obstacles
+from outbox_core.operations.health.checks import MAX_LISTED, CheckResult
 from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 
 if TYPE_CHECKING:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.ids import LIBRARY_PREFIXES, TASKS, join_key
 from outbox_core.engine.model.workers import service_has_task
 from outbox_core.errors import DefinitiveError
-from outbox_core.operations.tasks.narrowing import first_tasks
+from outbox_core.operations.tasks.reading import first_tasks
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.subscriptions.declaring import IN_USE
 from outbox_core.subscriptions.retiring import service_of_declaration
 from outbox_core.subscriptions.store.declarations import MongoDeclarations
 from outbox_core.subscriptions.versions import reporting, versions_of
-from outbox_core.tasks.periodic.occurrences import stored_call
+from outbox_core.tasks.periodic.firing import stored_call
 from outbox_core.tasks.periodic.saving import readable
 from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import ENTRIES

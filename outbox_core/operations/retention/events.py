@@ -9,7 +9,7 @@ from outbox_core.engine.run.pruning import Pass, prune_tenants
 if TYPE_CHECKING:
     from datetime import timedelta
 
-    from outbox_core.operations.retention.store.events import MongoRetention
+    from outbox_core.operations.retention.store.pruning import MongoRetention
     from outbox_core.subscriptions.runtime import Runtime
 
 

@@ -49,7 +49,7 @@ class ScheduleOperatorMethods(Wiring):
 
     def pause_schedule(self, name: Id, tenant: Id | None = None, *, by: str, why: str) -> bool:
         """Skip a schedule's occurrences until it is resumed, even if it is replaced. False if it was paused."""
-        from outbox_core.tasks.periodic.occurrences import with_due_kept
+        from outbox_core.tasks.periodic.firing import with_due_kept
 
         request = operator_request(by, why, self.runtime.entropy.token())
 

@@ -17,7 +17,7 @@ from outbox_core.operations.health.store.write_probe import MongoWriteProbe, adv
 from outbox_core.operations.tasks.model import message_arguments_text
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.parameters import KnownParameters
-from outbox_core.tasks.periodic.occurrences import stored_call
+from outbox_core.tasks.periodic.firing import stored_call
 from outbox_core.tasks.periodic.saving import readable
 from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import ENTRIES, MAX_RECENT, Outcome, StoredSchedule

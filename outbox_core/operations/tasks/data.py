@@ -16,15 +16,14 @@ from outbox_core.engine.model.stored_queues import is_queue_name
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.workflows.ending import ending_relatives
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
-from outbox_core.engine.workflows.store.undo_data import UNDONE_RENEWAL, uncalled_undos
-from outbox_core.engine.workflows.store.undos import UNDO
+from outbox_core.engine.workflows.store.undos import UNDO, UNDONE_RENEWAL, uncalled_undos
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant
-from outbox_core.operations.tasks.narrowing import first_tasks
+from outbox_core.operations.tasks.reading import first_tasks
 from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.scan import TaskPosition, TaskScan

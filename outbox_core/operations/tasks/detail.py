@@ -13,8 +13,7 @@ from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.masking import ShownCharge, call_for_display, charges_for_display
 from outbox_core.operations.tasks.latest_steps import with_latest_steps
-from outbox_core.operations.tasks.lookup import find_task
-from outbox_core.operations.tasks.matches import with_arguments
+from outbox_core.operations.tasks.lookup import find_task, with_arguments
 from outbox_core.operations.tasks.model import call_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.operations.tasks.store.search import MongoSearch

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.store.workers import only_default_queue
-from outbox_core.operations.tasks.lookup import rows_by_id
-from outbox_core.operations.tasks.matches import with_arguments
+from outbox_core.operations.tasks.lookup import rows_by_id, with_arguments
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.scan import LATEST_ERRORS

@@ -13,7 +13,7 @@ from outbox_core.common.ids import is_id, split_key
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.steps import NONE_EARLIER, EarlierSteps
 from outbox_core.operations.tasks.lookup import with_all_steps
-from outbox_core.operations.tasks.store.step_pages import listing_pages_from, values_in_page
+from outbox_core.operations.tasks.store.workflows import listing_pages_from, values_in_page
 from outbox_core.tasks.display import hidden_in_step, hidden_in_task
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from outbox_core.common.redaction import redact_text, redact_value, without_valu
 from outbox_core.engine.keys.staged import RELAYED
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import State
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
+from outbox_core.engine.mongo.client import UnlessIndexIsPending
 from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.operations.tasks.latest_steps import secrets_of
 from outbox_core.operations.tasks.lookup import find_task

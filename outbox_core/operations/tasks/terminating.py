@@ -24,8 +24,8 @@ from outbox_core.engine.workflows.store.undos import is_undone_if_cancelled
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
+from outbox_core.operations.tasks.missed import await_relay
 from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS
-from outbox_core.operations.tasks.untagged import await_relay
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 

@@ -1,7 +1,7 @@
-"""Describe the undos of tasks, in the order in which they run.
+"""Describe the undos of tasks in the order in which they run, and say which would run after a stop.
 
-The arguments of an undo are shown only once it is a stored task, because they cannot be masked without the names of
-its parameters.
+A stop is a cancellation or a termination. The arguments of an undo are shown only once it is a stored task, because
+they cannot be masked without the names of its parameters.
 """
 
 from __future__ import annotations
@@ -12,12 +12,17 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.outcomes import RAISED
 from outbox_core.engine.model.states import State
+from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.engine.workflows.store.undos import is_undo_due
 from outbox_core.operations.explain.task import task_command
+from outbox_core.operations.tasks.changes import TaskAction
+from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.tasks.model import NEVER, NOT_STORED
-from outbox_core.operations.tasks.store.workflows_protocol import member_ids
+from outbox_core.operations.tasks.reading import SEARCHED_ROWS
+from outbox_core.operations.tasks.store.workflows import member_ids
 from outbox_core.tasks.canvas.plans import listed
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState, task_state
@@ -28,7 +33,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import StepEntry, UndoEntry
+    from outbox_core.engine.store.store import Tenant
+    from outbox_core.operations.tasks.reading import TaskReader
     from outbox_core.operations.tasks.store.workflows import MongoWorkflows
+    from outbox_core.tasks.scan import TaskScan
 
 UNDO_FIELDS = ("has_undo", "undone_by")
 """The fields that `shows_undos` needs, apart from a task's state."""
@@ -50,6 +58,8 @@ _OWNER = (*_STATE, "undos", "without_undo", "revoked", "steps", "replaced_by")
 _CALLER = (*_STATE, "steps", "set_aside")
 _NAMED = 3
 _ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.RAISED, TaskState.CANCELLED, NEVER)
+
+_MAX_LINES = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,3 +214,54 @@ class _StartedUndos:
 
 def _retry_advice(task: StoredEffect) -> str:
     return "it was undone itself" if task.undone_by else f"retry it with `{task_command('retry', task)}`"
+
+
+def preview_undos(reader: TaskReader, scan: TaskScan, action: TaskAction) -> tuple[str, ...]:
+    """Return a line for each kind of undo that an action on the selected tasks runs, those of called tasks first."""
+    if action not in {TaskAction.CANCEL, TaskAction.TERMINATE} or TASK not in scan.kinds:
+        return ()
+    counts: Counter[str] = Counter()
+    seen: set[str] = set()
+    for rows in reader.pages(replace(scan, kinds=(TASK,), with_steps=True), SEARCHED_ROWS):
+        for tenant_id, tasks in by_tenant(rows).items():
+            for task in reversed(list(_undone_with(reader.store.tenant(tenant_id), tasks))):
+                if task.effect_id not in seen:
+                    seen.add(task.effect_id)
+                    counts.update(_lines(task))
+    lines = [line if count == 1 else f"{line} ({count:,} calls)" for line, count in counts.items()]
+    if len(lines) > _MAX_LINES:
+        lines[_MAX_LINES:] = [f"and {sum(list(counts.values())[_MAX_LINES:]):,} more"]
+    return tuple(lines)
+
+
+def _lines(task: StoredEffect) -> Iterator[str]:
+    for undo in reversed(task.undos):
+        yield f"{undo_task_name(undo)} undoes {one_line(undo.name)!r} of {one_line(task.name)}"
+
+
+def _undone_with(tenant: Tenant, tasks: Sequence[StoredEffect]) -> Iterator[StoredEffect]:
+    """Yield the tasks whose undos run, callers first.
+
+    Stopping a task stops those that it waits for. If it is undone, so are the failed tasks below it.
+    """
+    seen: set[str] = set()
+    below_undone: set[str] = set()
+    while tasks:
+        called: set[str] = set()
+        for task in tasks:
+            is_undone = task.has_undo and not task.skips_undo
+            if is_undone:
+                yield task
+            called.update(task.dependent_tasks)
+            if is_undone or task.task_id in below_undone:
+                children = with_paged_steps(tenant, task).started_ids
+                below_undone.update(children)
+                called.update(children)
+        task_ids = sorted(called - seen)
+        seen.update(task_ids)
+        found = tenant.effects.relatives(task_ids) if task_ids else ()
+        tasks = [
+            task
+            for task in found
+            if task.is_unfinished or task.is_continued or (task.has_failed and task.task_id in below_undone)
+        ]

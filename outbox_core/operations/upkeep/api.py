@@ -108,7 +108,7 @@ class WorkerMethods(Wiring):
         """Continue pruning where an earlier call has stopped. The arguments are the fields of a `Pass`."""
         from outbox_core.observers.ticks import prune_audit, prune_streams
         from outbox_core.operations.retention.events import prune_events
-        from outbox_core.operations.retention.store.events import MongoRetention
+        from outbox_core.operations.retention.store.pruning import MongoRetention
 
         start = Pass(what, after, queued)
         with self._task_scope("pruning"):

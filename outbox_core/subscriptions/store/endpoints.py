@@ -20,8 +20,7 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, LAST_FIRST, STATE_INDEX
-from outbox_core.engine.pauses.store.pauses_codec import PAUSES, scopes_for_tenant, scopes_of
-from outbox_core.engine.pauses.store.pauses_mongo import ACTIVE
+from outbox_core.engine.pauses.store.pauses_mongo import ACTIVE, PAUSES, scopes_for_tenant, scopes_of
 from outbox_core.engine.store.transitions_codec import DUE, FIRST_DATE, NOW
 from outbox_core.errors import RetryLater
 

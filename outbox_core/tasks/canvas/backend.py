@@ -41,18 +41,15 @@ from outbox_core.tasks.canvas.signatures import (
     walk,
 )
 from outbox_core.tasks.current import NewChord, current_attempt
-from outbox_core.tasks.deadlines import call_unwatched
 from outbox_core.tasks.headers import context_headers, inherited_headers, short_headers
 from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
-from outbox_core.tasks.origins import inherited_tags
 from outbox_core.tasks.output.streams import next_writer
 from outbox_core.tasks.redis_results import RedisResults, is_redis_backend
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.block import current_batch
-from outbox_core.tasks.sending.broker import broker_of
+from outbox_core.tasks.sending.broker import BoundedProducer, broker_of
 from outbox_core.tasks.sending.calls import check_follow_ons
 from outbox_core.tasks.sending.confirming import confirmed, waiting_for
-from outbox_core.tasks.sending.producer import BoundedProducer
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, has_tags
 from outbox_core.tasks.sending.uncommitted import require_committed
@@ -60,7 +57,9 @@ from outbox_core.tasks.sending.watches import failure_of, watch_of
 from outbox_core.tasks.serialization import encode_call, encode_message, require_shallow, without_object_ids
 from outbox_core.tasks.shared_ids import TenantGuard
 from outbox_core.tasks.task import calling_task, is_durable
+from outbox_core.tasks.threads import inherited_tags
 from outbox_core.tasks.values.errors import encode_error
+from outbox_core.tasks.waits import call_unwatched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -23,7 +23,13 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.batches import in_batches
-from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline, refuse_canvas_deadlines, refusing_deadline
+from outbox_core.tasks.canvas.limits import (
+    refuse_canvas_deadline,
+    refuse_canvas_deadlines,
+    refusing_deadline,
+    require_calls_fit,
+    require_headers_fit,
+)
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, shallow_copy, task_of, tasks_in
 from outbox_core.tasks.canvas.tags import (
@@ -35,17 +41,16 @@ from outbox_core.tasks.canvas.tags import (
     with_tagged_parts,
 )
 from outbox_core.tasks.canvas.watching import watch_canvas
-from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fit
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas, wrap_canvas_options, wrap_canvas_parts
 from outbox_core.tasks.no_broker import require_broker
 from outbox_core.tasks.results import bind_to_tenants, restored_result, tenants_of_chosen_ids
+from outbox_core.tasks.sending.broker import bounded_producer, with_producer
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.given_ids import noting_new_ids
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.sending.postponed import limited_waits
-from outbox_core.tasks.sending.producer import bounded_producer, with_producer
 from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.sending.stored_calls import canvas_of, store_calls
 from outbox_core.tasks.sending.tags import given_tags, keeping_own_tags

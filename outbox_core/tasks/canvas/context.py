@@ -14,10 +14,10 @@ from outbox_core.engine.run.running import assigned
 from outbox_core.tasks.canvas.backend import CALLERS_TAGS, CHORD_WRITER, SHARED_HEADERS
 from outbox_core.tasks.headers import MEMBER, as_fields, context_headers, custom_headers
 from outbox_core.tasks.internals import as_current_task
-from outbox_core.tasks.origins import acting_for_tags
 from outbox_core.tasks.output.streams import following_chord
 from outbox_core.tasks.own_tasks import task_signals
 from outbox_core.tasks.serialization import read_fields
+from outbox_core.tasks.threads import acting_for_tags
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -90,7 +90,7 @@ class OutputMethods(OutboxBase):
 
         The page may be shorter although more items follow. Raises EffectNotFoundError.
         """
-        from outbox_core.engine.mongo.features import UnlessIndexIsPending  # noqa: PLC0415 - it imports the driver
+        from outbox_core.engine.mongo.client import UnlessIndexIsPending  # noqa: PLC0415 - it imports the driver
 
         cursor = _cursor(self, task_id, 0 if after is None else after, tenant)
         _require_number("limit", limit, least=1)

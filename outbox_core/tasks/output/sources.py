@@ -1,4 +1,8 @@
-"""Find the stream that a task id stands for, and whether more can be written to it."""
+"""Find the stream that a task id stands for, and whether more can be written to it.
+
+That can depend on other tasks. The later tasks of chains and chords, which are not stored yet, may still run. The tasks
+that a failed or stopped call has started may still write to its stream.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,8 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.streams import stored_stream_of
 from outbox_core.engine.run.running import tenants_to_search
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
-from outbox_core.tasks.output.model import Progress
-from outbox_core.tasks.output.planned import read_planned
+from outbox_core.tasks.output.model import Progress, progress_of
 from outbox_core.tasks.output.streams import owner_of
-from outbox_core.tasks.output.writers import with_writers
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -22,6 +24,9 @@ if TYPE_CHECKING:
     from outbox_core.tasks.output.store.pages import MongoOutputReads
 
 _T = TypeVar("_T")
+
+_Call = tuple[str, str]
+"""A task id and its tenant."""
 
 
 class Wanted(NamedTuple):
@@ -149,3 +154,53 @@ def _owner_id(key: str) -> str:
 
 def _replacing_ids(tasks: Iterable[StoredEffect]) -> list[str]:
     return [task_id for task in tasks if task.is_continued for task_id in task.replaced_by]
+
+
+def read_planned(reads: MongoOutputReads, task_ids: set[str]) -> Mapping[str, Mapping[str, Progress]]:
+    """Return the progress of what precedes each task that a canvas plans, by task id and tenant."""
+    plans = [(task_id, plan) for plan in reads.plans(task_ids) for task_id in task_ids.intersection(plan.later)]
+    progress: dict[_Call, Progress] = {}
+    for task_id, plan in plans:
+        _note(progress, (task_id, plan.tenant_id), plan.progress)
+
+    # Only the first step of a long chain lists all the later ones, so the steps in between may have to be read.
+    followers: dict[_Call, set[str]] = defaultdict(set)
+    for task_id, plan in plans:
+        if progress[task_id, plan.tenant_id] is Progress.SUCCEEDED:
+            for earlier_id in plan.later[: plan.later.index(task_id)]:
+                followers[earlier_id, plan.tenant_id].add(task_id)
+    earlier_ids = {earlier_id for earlier_id, _ in followers}
+    for task in reads.tasks(earlier_ids) if earlier_ids else ():
+        for task_id in followers[task.task_id, task.tenant_id]:
+            _note(progress, (task_id, task.tenant_id), progress_of(task))
+
+    planned: dict[str, dict[str, Progress]] = defaultdict(dict)
+    for (task_id, tenant_id), found in progress.items():
+        planned[task_id][tenant_id] = found
+    return planned
+
+
+def _note(progress: dict[_Call, Progress], call: _Call, found: Progress) -> None:
+    progress[call] = max(found, progress.get(call, found))
+
+
+def with_writers(reads: MongoOutputReads, calls: Collection[StoredEffect]) -> set[str]:
+    """Return the effect ids of the calls below which a task may still write. Each level of tasks takes one command."""
+    streams = {call.effect_id: stored_stream_of(call) for call in calls}
+    found: set[str] = set()
+    seen: set[tuple[str, str]] = set()
+    level = {(call.task_id, call.effect_id) for call in calls}
+    while level:
+        seen |= level
+        tasks = defaultdict(list)
+        for task in reads.callers({task_id for task_id, _ in level}):
+            tasks[task.task_id, stored_stream_of(task)].append(task)
+        below = [(task, call_id) for task_id, call_id in level for task in tasks[task_id, streams[call_id]]]
+        found |= {call_id for task, call_id in below if _may_write(task)}
+        level = {(one, call_id) for task, call_id in below if call_id not in found for one in task.started_ids} - seen
+    return found
+
+
+def _may_write(task: StoredEffect) -> bool:
+    """A revoked task that waits will only be dropped, and its undos have their own streams."""
+    return task.state == State.CLAIMED or (task.is_unfinished and not task.is_revoked)

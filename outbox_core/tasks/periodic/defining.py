@@ -19,15 +19,14 @@ from outbox_core.engine.run.running import assigned
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
 from outbox_core.tasks.internals import default_options, receivers_of
-from outbox_core.tasks.origins import acting_for_tags
-from outbox_core.tasks.periodic.occurrences import FOLLOWS_ROUTES, MAX_AT_ONCE
-from outbox_core.tasks.periodic.stored import Definition, schedule_key
-from outbox_core.tasks.periodic.timing import timing_of
+from outbox_core.tasks.periodic.firing import FOLLOWS_ROUTES, MAX_AT_ONCE
+from outbox_core.tasks.periodic.stored import Definition, schedule_key, timing_of
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.publishing import PUBLISH_SIGNALS, Publication
 from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sql.rows import encode_row
 from outbox_core.tasks.task import is_durable, overrides, remote_task
+from outbox_core.tasks.threads import acting_for_tags
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

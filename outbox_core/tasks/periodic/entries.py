@@ -23,9 +23,8 @@ from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.periodic.defining import catch_up_count, scheduled_call, skipped_code, zone_of
 from outbox_core.tasks.periodic.firing import Entries, Entry
 from outbox_core.tasks.periodic.store import MongoTaskSchedules
-from outbox_core.tasks.periodic.stored import ENTRIES, Definition, digest
+from outbox_core.tasks.periodic.stored import ENTRIES, Definition, Timing, digest, timing_of
 from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
-from outbox_core.tasks.periodic.timing import Timing, timing_of
 from outbox_core.tasks.sending.selection import can_run_stored
 from outbox_core.tasks.service import app_id
 from outbox_core.tasks.sql.rows import encode_row

@@ -19,8 +19,7 @@ from outbox_core.common.payload import stored_time
 from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.schedules import REPEATS_UNTIL, Schedule
-from outbox_core.tasks.periodic.stored import StoredSchedule
-from outbox_core.tasks.periodic.timing import Timing
+from outbox_core.tasks.periodic.stored import StoredSchedule, Timing
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

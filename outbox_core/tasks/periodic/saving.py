@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.errors import DefinitiveError, InvalidInputError
-from outbox_core.tasks.periodic.occurrences import stored_call, with_due_kept
+from outbox_core.tasks.periodic.firing import stored_call, with_due_kept
 from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import StoredSchedule
 

@@ -9,8 +9,7 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.matches import may_be_call_id
 from outbox_core.engine.run.running import current_tenant, tenants_to_search
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.sending.uncommitted import recent_calls
-from outbox_core.tasks.sending.unwritten import unwritten_tenants
+from outbox_core.tasks.sending.uncommitted import recent_calls, unwritten_tenants
 from outbox_core.tasks.sql.merged import alias_owners
 from outbox_core.tasks.sql.rows import text_of_call
 

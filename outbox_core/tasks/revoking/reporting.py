@@ -28,7 +28,7 @@ from outbox_core.tasks.canvas.plans import listed
 from outbox_core.tasks.canvas.signatures import inherit_headers
 from outbox_core.tasks.claimed import UNKNOWN, ClaimedTask
 from outbox_core.tasks.headers import context_headers
-from outbox_core.tasks.origins import acting_for_tags
+from outbox_core.tasks.threads import acting_for_tags
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

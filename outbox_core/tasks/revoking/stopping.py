@@ -27,8 +27,7 @@ from outbox_core.errors import OutboxError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.revoking.failed import revoke_failed
 from outbox_core.tasks.revoking.owners import Owners, Target, is_generated, with_tenants
-from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants
-from outbox_core.tasks.sending.unwritten import revoke_unwritten
+from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants, revoke_unwritten
 from outbox_core.tasks.sql.merged import merged_into
 
 if TYPE_CHECKING:

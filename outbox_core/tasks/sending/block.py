@@ -23,8 +23,7 @@ from outbox_core.engine.run.running import assigned
 from outbox_core.errors import DefinitiveError, OutboxError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.sending.joining import transaction_of
-from outbox_core.tasks.sending.uncommitted import expecting_calls, recent_calls
-from outbox_core.tasks.sending.unwritten import UnwrittenCalls, enclosing_blocks
+from outbox_core.tasks.sending.uncommitted import UnwrittenCalls, enclosing_blocks, expecting_calls, recent_calls
 from outbox_core.tasks.sql.rows import (
     is_sql_transaction,
 )

@@ -21,7 +21,7 @@ from outbox_core.engine.model.deadlines import deadline_of
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.errors import InvalidInputError, StrictModeError
-from outbox_core.tasks.canvas.deadlines import refuse_canvas_deadline
+from outbox_core.tasks.canvas.limits import refuse_canvas_deadline
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import WITHIN_KEYS, chord_members, held_keys, require_mappable, task_of, walk
 from outbox_core.tasks.current import current_attempt, current_canvas
@@ -30,8 +30,8 @@ from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HE
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.no_broker import require_broker
 from outbox_core.tasks.output.streams import with_writer
+from outbox_core.tasks.sending.definition import check_call_options
 from outbox_core.tasks.sending.limits import charges_of
-from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, default_queue_of, expected_route, routed
 from outbox_core.tasks.sending.tags import HEADER_TAGS, OWN_TAGS, check_tags, trace_of_tags

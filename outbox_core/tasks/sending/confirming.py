@@ -19,7 +19,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.times import real_monotonic
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.tasks.display import PARAMETERS
-from outbox_core.tasks.sending.same_arguments import is_other_call
+from outbox_core.tasks.sending.reused import is_other_call
 from outbox_core.tasks.sending.watches import Watch, dropped_error, failure_of, watch_of
 from outbox_core.tasks.serialization import encode_call
 

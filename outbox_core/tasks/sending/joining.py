@@ -1,4 +1,7 @@
-"""Find the transaction that a call, event or signal joins."""
+"""Find the transaction that a call, event or signal joins.
+
+A change that is stored at once, although its caller is in a transaction, fails a check.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,14 @@ from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks import framework
+from outbox_core.tasks.current import current_attempt
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from outbox_core.engine.store.store import Store
     from outbox_core.tasks.outbox_base import OutboxBase
+    from outbox_core.tasks.runtime import TaskRuntime
 
 
 def transaction_of(session: object, outbox: OutboxBase | None) -> object:
@@ -75,3 +80,16 @@ def _obstacle(outbox: OutboxBase, session: Any) -> str:
 def is_in_transaction() -> bool:
     """Return whether a transaction is open, even one that the outbox cannot join."""
     return transaction_of(None, None) is not None or bool(framework.unjoined_block())
+
+
+def check_no_transaction(runtime: TaskRuntime, method: str, advice: str = "", *, change: str = "") -> None:
+    """Fail a check if a transaction is open. `method` is the name that `allow` exempts.
+
+    `change` says what happens, if that name is not a method of the outbox.
+    """
+    if is_in_transaction():
+        change = change or f"outbox.{method}() is called"
+        detail = f"{change} inside a transaction" + (f" ({advice})" if advice else "")
+        if attempt := current_attempt.get():
+            detail = f"task {attempt.task.name}: {detail}"
+        runtime.checks.fail(Check.CHANGE_OUTSIDE_TRANSACTION, method, detail)

@@ -18,7 +18,7 @@ from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.tasks.internals import sent_events
-from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer
+from outbox_core.tasks.sending.broker import BoundedProducer, bounded_producer
 from outbox_core.tasks.serialization import read_headers, without_object_ids
 from outbox_core.tasks.waits import NoAnswerError
 

@@ -10,9 +10,8 @@ from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.tasks.current import current_attempt, current_step
-from outbox_core.tasks.origins import current_origin
 from outbox_core.tasks.sending.joining import transaction_of
-from outbox_core.tasks.threads import active_runs
+from outbox_core.tasks.threads import active_runs, current_origin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

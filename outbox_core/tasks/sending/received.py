@@ -21,9 +21,8 @@ from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.headers import custom_headers
 from outbox_core.tasks.sending.calls import IS_SENT, build_call
 from outbox_core.tasks.sending.publishing import Publication, argument_reprs
-from outbox_core.tasks.sending.reused import compare_duplicate
+from outbox_core.tasks.sending.reused import compare_duplicate, with_first_arguments
 from outbox_core.tasks.sending.routing import own_router
-from outbox_core.tasks.sending.same_arguments import with_first_arguments
 from outbox_core.tasks.sending.send import copies_results
 from outbox_core.tasks.sending.tags import SENT_TAGS
 from outbox_core.tasks.serialization import decode_message

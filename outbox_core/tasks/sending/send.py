@@ -42,19 +42,16 @@ from outbox_core.tasks.internals import (
     wrap_result_revoke,
 )
 from outbox_core.tasks.no_broker import has_no_broker
-from outbox_core.tasks.origins import current_origin, inherited_tags
 from outbox_core.tasks.results import OutboxBackend, bind_to_tenant, noting_results, restored_result
-from outbox_core.tasks.sending.broker import Broker
+from outbox_core.tasks.sending.broker import BoundedProducer, Broker, bounded_producer, with_producer
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.confirming import confirmed
-from outbox_core.tasks.sending.deferring import note_call
+from outbox_core.tasks.sending.definition import check_call_options, note_call
 from outbox_core.tasks.sending.given_ids import with_given_id
 from outbox_core.tasks.sending.joining import is_in_transaction
-from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.notices import send_sent_event
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, recorded_tenant, send_once
 from outbox_core.tasks.sending.postponed import limited_waits, may_postpone, own_queue, store_postponed
-from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer, with_producer
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, broadcast_name, may_publish
 from outbox_core.tasks.sending.selection import is_selected
@@ -63,7 +60,7 @@ from outbox_core.tasks.sending.tags import given_tags, with_sent_tags
 from outbox_core.tasks.sending.unique import check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.sending.watches import watch
 from outbox_core.tasks.task import calling_task, context_task, is_durable, is_in_memory, outbox_of, remote_task
-from outbox_core.tasks.threads import check_thread_tenant
+from outbox_core.tasks.threads import check_thread_tenant, current_origin, inherited_tags
 from outbox_core.tasks.waits import NotTakenError
 from outbox_core.telemetry.logs import escape_logs
 

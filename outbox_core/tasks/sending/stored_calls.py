@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.tasks.current import Canvas, current_attempt, current_canvas
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
-from outbox_core.tasks.sending.same_arguments import with_first_arguments
+from outbox_core.tasks.sending.reused import with_first_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -20,7 +20,7 @@ from outbox_core.tasks.canvas.plans import follow_ons, options_of, unfold
 from outbox_core.tasks.canvas.signatures import first_durable, walk
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import is_unread_generator
-from outbox_core.tasks.origins import acting_for_tags, current_origin, inherited_tags
+from outbox_core.tasks.threads import acting_for_tags, current_origin, inherited_tags
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

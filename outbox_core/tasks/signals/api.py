@@ -1,4 +1,4 @@
-"""`outbox.signal`: find the way by which a signal reaches its task. `delivering.py` and `entities.py` store it."""
+"""`outbox.signal`: find the way by which a signal reaches its task. `delivering.py` stores it."""
 
 from __future__ import annotations
 
@@ -29,8 +29,16 @@ from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.sending.storing import enqueue_tasks
-from outbox_core.tasks.signals.delivering import CancelledRecipientError, delivery_call, send_signal
-from outbox_core.tasks.signals.entities import Signature, entity_delivery, entity_key, send_to_entity, target_of
+from outbox_core.tasks.signals.delivering import (
+    CancelledRecipientError,
+    Signature,
+    delivery_call,
+    entity_delivery,
+    entity_key,
+    send_signal,
+    send_to_entity,
+    target_of,
+)
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import (
     SqlSignal,

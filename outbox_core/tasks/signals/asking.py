@@ -1,10 +1,14 @@
-"""`outbox.ask`: send a signal, and wait for the workflow's reply. All open asks of a process are read together."""
+"""`outbox.ask`: send a signal, and wait for the workflow's reply. All open asks of a process are read together.
+
+A workflow records the `Answer` if it has asked outside its steps; see `workflows/sent.py`.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
 from outbox_core.common.ids import Id, as_id, task_key
@@ -26,10 +30,8 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
-from outbox_core.tasks.signals.answer import Answer
 from outbox_core.tasks.signals.api import SignalMethods
-from outbox_core.tasks.signals.delivering import find_recipient
-from outbox_core.tasks.signals.entities import Signature, route_key, target_of
+from outbox_core.tasks.signals.delivering import Signature, find_recipient, route_key, target_of
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -37,9 +39,27 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Duration
     from outbox_core.engine.workflows.steps import Recipient
 
+_RECORDED_CHARS = 10_000
+
 _FIRST_POLL_S = 0.01
 _LONGEST_POLL_S = 0.5
 _POLLS_PER_AGE = 4
+
+
+@dataclass
+class Answer:
+    """It is filled in after the signal has been sent, as a batch stores its calls after they have been made."""
+
+    signal_id: str
+    reply: str = ""
+    """The stored text of the reply, if one has come."""
+    refusal: Exception | None = None
+    """The error with which the `ask` has ended, unless it is transient."""
+    has_ended: bool = False
+
+    def as_record(self) -> list[str]:
+        """Return the signal's id and the reply. A long reply is left out, and later runs read it again by that id."""
+        return [self.signal_id, self.reply if len(self.reply) <= _RECORDED_CHARS else ""]
 
 
 class AskMethods(SignalMethods):

@@ -4,6 +4,8 @@ A crash between the last two moves a row twice. Its id was chosen by the sender,
 A call that is merged into another task leaves a receipt under its id.
 A crash before MongoDB's commit leaves a transaction open, which the next relay aborts.
 A row that conflicts with another open transaction stays in PostgreSQL, with the later rows of its keys.
+
+The relay keeps its lock only while MongoDB answers.
 """
 
 from __future__ import annotations
@@ -11,14 +13,18 @@ from __future__ import annotations
 import json
 import logging
 import time
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from contextvars import copy_context
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from weakref import ref
 
+from outbox_core.common.background import in_background
 from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.keys.staged import RELAY
@@ -34,28 +40,27 @@ from outbox_core.errors import (
     OutboxError,
     RetryLater,
     TransientError,
+    UnreachableError,
     WriteConflictError,
     is_outage,
 )
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
 from outbox_core.tasks.revoking.failed import revoke_failed
-from outbox_core.tasks.sending.reused import reused_task_ids
-from outbox_core.tasks.sending.same_arguments import arguments_digest, has_other_schema
+from outbox_core.tasks.sending.reused import arguments_digest, has_other_schema, reused_task_ids
 from outbox_core.tasks.sending.storing import enqueue_tasks, is_current
 from outbox_core.tasks.sending.uncommitted import MadeCall, recent_calls
-from outbox_core.tasks.signals.delivering import send_signal
-from outbox_core.tasks.signals.entities import with_time_sent
-from outbox_core.tasks.sql.holding import Hold, LockLostError
+from outbox_core.tasks.signals.delivering import send_signal, with_time_sent
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.effect import Enqueued
-    from outbox_core.engine.mongo.relay_session import TransactionsWithRelays
+    from outbox_core.engine.mongo.relay_session import MongoRelaySession, TransactionsWithRelays
     from outbox_core.engine.store.store import Store
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.runtime import TaskRuntime
@@ -72,6 +77,79 @@ _LARGE_ROW = 1_000_000
 """MongoDB reports a transaction that is too large for its cache as a conflict."""
 
 _log = logging.getLogger("outbox.relay")
+
+CHECK_GAP_S = 0.5
+"""A batch that is stored within this time needs no check."""
+
+ANSWER_S = 2.0
+"""How long MongoDB may take to answer a check. With CHECK_GAP_S, it is well within RELAY_LEASE."""
+
+
+class LockLostError(Exception):
+    """The relay has given up its lock. This is no TransientError, so nothing retries it."""
+
+
+class Hold:
+    """One batch's use of the lock. Another thread stores the batch, so that this one can give up the lock at any time.
+
+    As `OwnTransactions`, it opens that thread's transactions. None begins or commits after the lock was given up.
+    """
+
+    def __init__(self, session: MongoRelaySession) -> None:
+        self._session = session
+        self._lock_id = ""
+        self._is_lost = False
+        self._stored: Future[None] | None = None
+
+    def run(self, rows: TakenRows, store: Callable[[], None]) -> None:
+        """Call `store`, and raise what it raises. Raises TransientError sooner if a server does not answer."""
+        self._lock_id = rows.lock_id
+        stored = self._stored = in_background("storing rows", partial(copy_context().run, store))
+        try:
+            while not wait([stored], CHECK_GAP_S).done:
+                self.end_others(rows)
+        except BaseException:
+            self._is_lost = True
+            raise
+        stored.result()
+
+    def end_others(self, rows: TakenRows) -> None:
+        """Abort what a relay that has died has left open, which may be why a batch is slow or has a conflict."""
+        rows.renew()  # First, because only the lock's holder may end the others' transactions.
+        try:
+            self._session.end_others(rows.lock_id, ANSWER_S)
+        except TransientError as error:
+            raise UnreachableError(f"MongoDB does not answer, so the rows are left to another try: {error}") from error
+
+    def join(self) -> None:
+        """Wait until the session is free. Call this after releasing the lock."""
+        if self._stored is not None:
+            wait([self._stored])
+
+    @contextmanager
+    def begin(self) -> Iterator[Transaction]:
+        """Open a transaction in the relay's session. Raises LockLostError."""
+        self._require_lock()
+        with self._session.begin(self._lock_id) as transaction:
+            yield _HeldTransaction(transaction, self._require_lock)
+
+    def _require_lock(self) -> None:
+        if self._is_lost:
+            raise LockLostError
+
+
+class _HeldTransaction:
+    """A Transaction that calls `check` before its commit."""
+
+    def __init__(self, transaction: Transaction, check: Callable[[], None]) -> None:
+        self.session: Any = transaction.session
+        self.database: Any = transaction.database
+        self._transaction = transaction
+        self._check = check
+
+    def commit(self) -> None:
+        self._check()
+        self._transaction.commit()
 
 
 class _Batch(NamedTuple):

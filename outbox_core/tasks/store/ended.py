@@ -18,7 +18,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.store.chunks import CHUNKS
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.chords_mongo import CHORDS
 from outbox_core.engine.workflows.store.paths_codec import PATH_FIELDS
 from outbox_core.tasks.store.erased_codec import ERASED_MESSAGE
 

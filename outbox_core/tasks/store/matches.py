@@ -16,13 +16,12 @@ from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.matches import call_id_of, may_be_call_id
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.client import TOLERANT, UnlessIndexIsPending
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.effects_codec import EFFECTS
-from outbox_core.engine.store.workers_codec import WORKERS
+from outbox_core.engine.store.workers import WORKERS
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.subscriptions import DIRECT, TASK_ORIGIN
 from outbox_core.tasks.scan import CountsBySubscription

@@ -18,7 +18,7 @@ from outbox_core.engine.mongo.client import TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS, LASTING, REVOCATIONS
 from outbox_core.engine.workflows.places import NEAREST
-from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.chords_mongo import CHORDS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -18,7 +18,7 @@ from outbox_core.engine.model.stored_queues import TICKS_SUFFIX
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.no_broker import has_no_broker
 from outbox_core.tasks.own_tasks import own_class
-from outbox_core.tasks.sending.producer import BoundedProducer
+from outbox_core.tasks.sending.broker import BoundedProducer
 from outbox_core.tasks.sending.routing import own_router
 from outbox_core.tasks.waits import NoAnswerError
 from outbox_core.worker.celery.broker import waiting_in

@@ -24,10 +24,9 @@ from outbox_core.errors import UnreachableError
 from outbox_core.worker.celery.failed_start import report_failed_start
 from outbox_core.worker.celery.internals.consumer import flushing_events_with
 from outbox_core.worker.celery.internals.pool import PreforkPool, semaphore_queue
-from outbox_core.worker.celery.pool_check import PoolCheck
 from outbox_core.worker.celery.receiving import Receiver
 from outbox_core.worker.celery.request import EffectRequest, OutboxRequest
-from outbox_core.worker.celery.stalls import StallWatch
+from outbox_core.worker.celery.stalls import PoolCheck, StallWatch
 from outbox_core.worker.celery.stopping import RunStopper
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from outbox_core.worker.celery.internals.kombu_redis import guard_redis_connecti
 from outbox_core.worker.celery.internals.redis_py import redis_error
 from outbox_core.worker.celery.publishing import Publisher
 from outbox_core.worker.celery.silence import BrokerSilence, may_wait
-from outbox_core.worker.celery.unrecorded import StoredCopies
+from outbox_core.worker.celery.unacked import StoredCopies
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -21,7 +21,7 @@ from outbox_core.tasks.sending.received import Received
 from outbox_core.tasks.sending.routing import delivered_queue
 from outbox_core.tasks.sending.tags import SENT_TAGS, received_tags
 from outbox_core.tasks.serialization import encode_message
-from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
+from outbox_core.worker.celery.beat_entries import check_beat_call, is_from_beat
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Turn the dispatcher's work into requests, as Celery's strategy does with a message."""
+"""Turn the dispatcher's work into requests, as Celery's strategy does with a message.
+
+A batch has one request. `inspect` lists it with the ids of its calls, and monitors get events for each.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import logging
 import time
 from datetime import timedelta
 from functools import partial
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, cast
 
 from celery import signals
@@ -13,18 +17,20 @@ from celery.app.trace import LOG_RECEIVED
 from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.common.redaction import redact_text
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.effect import PROJECTION
 from outbox_core.engine.model.job import Job, Result
 from outbox_core.engine.model.outcomes import Crashed, Dropped, DropReason
+from outbox_core.engine.model.states import DONE, REROUTE, State
 from outbox_core.engine.run.running import acting_for, failure_from_exception
 from outbox_core.errors import BotOverstayedError
 from outbox_core.running.attempt import Attempt, time_limits
 from outbox_core.running.handler import unreadable
 from outbox_core.subscriptions.launching import EventJob, bot_of
 from outbox_core.tasks.claimed import ClaimedTask, handler_of
-from outbox_core.worker.celery.batch_request import BatchRequest, call_id
-from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
+from outbox_core.tasks.reprs import exception_repr
+from outbox_core.worker.celery.beat_entries import check_beat_call, is_from_beat
 from outbox_core.worker.celery.request import CallRequest, EffectRequest, KeysRequest, request_class
 from outbox_core.worker.celery.scope import handler_task
 
@@ -35,6 +41,7 @@ if TYPE_CHECKING:
     from outbox_core.running.app_tasks import AppTasks
     from outbox_core.running.handler import Handler
     from outbox_core.worker.celery.host import RequestHost
+    from outbox_core.worker.celery.pool_process import Reply
 
 _logger = logging.getLogger("celery.worker.strategy")
 
@@ -222,3 +229,57 @@ class Receiver:
                 eta=request.eta and request.eta.isoformat(),
                 expires=request.expires and request.expires.isoformat(),
             )
+
+
+class BatchRequest(EffectRequest):
+    """Its id is that of the claim."""
+
+    def conclude(self, value: Reply | None, error: BaseException | None) -> None:
+        """Give the dispatcher the results, and send the event that matches each call's."""
+        super().conclude(value, error)
+        if not self.feeder.sends_events or not self.task.send_events:
+            return
+        runtime = value.result.ran[1] if value and value.result.ran else 0.0
+        shown = [one.shown for one in (value.result, *value.result.others)] if value else []
+        pool_error = redact_text(exception_repr(error)) if error and self.work.effect.call else None
+        for job, text in zip_longest(self.work.members, shown):
+            settlement = job.settlement
+            if settlement is None or settlement.edge is REROUTE or settlement.outcome == DropReason.IGNORED:
+                continue
+            if settlement.edge is DONE:
+                self._send(job, "task-succeeded", result=text, runtime=runtime)
+            elif settlement.edge.target is State.DONE and not settlement.error:
+                self._send(job, "task-revoked", terminated=False, signum=None, expired=False)
+            else:
+                kind = "task-failed" if settlement.edge.target in {State.FAILED, State.DONE} else "task-retried"
+                exception = text or pool_error or settlement.error
+                self._send(job, kind, exception=exception, traceback=settlement.traceback)
+
+    def terminate_for_operator(self) -> None:
+        """End the run. All its calls are revoked, which their next claims report."""
+        self.cancel(self.feeder.consumer.pool)
+
+    def terminate(self, pool: Any, signal: Any = None) -> None:
+        """End the run, unless that has begun."""
+        if not self.is_cancelled:
+            super().terminate(pool, signal)
+
+    def _report(self, reply: Reply) -> None:
+        """The tracer has logged each call."""
+
+    def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's signature
+        """Send the events that precede the run for each call. `conclude` sends the others."""
+        if type not in {"task-received", "task-started"} or not self.task.send_events or not self.feeder.sends_events:
+            return
+        for job in self.work.members:
+            if type == "task-received":
+                fields |= {"args": f"(in batch {self.id})", "kwargs": "{}", "root_id": None}
+            self._send(job, type, **fields)
+
+    def _send(self, job: Job, kind: str, **fields: Any) -> None:
+        self.feeder.send_event(kind, call_id(job), **fields)
+
+
+def call_id(job: Job) -> str:
+    """Return the id by which monitors know a task's call or a bot's launch."""
+    return job.effect.effect_id if job.effect.call is None else job.effect.task_id

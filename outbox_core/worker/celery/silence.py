@@ -20,7 +20,7 @@ from outbox_core.worker.celery.unacked import UnackedWrites
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from outbox_core.worker.celery.unrecorded import StoredCopies
+    from outbox_core.worker.celery.unacked import StoredCopies
 
 _logger = logging.getLogger("outbox.dispatcher")
 

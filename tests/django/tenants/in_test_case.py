@@ -9,7 +9,7 @@ from django.test import TestCase
 from django.test.utils import setup_test_environment
 from django_tenants.utils import schema_context
 
-from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import run_coroutine
 from outbox_core.testing import OutboxTest
 from tests.django.table import WAYS
 

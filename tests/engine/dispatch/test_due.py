@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 from outbox_core.common.limits import MAX_CLAIM_BATCH
 from outbox_core.engine.dispatch.due import DueWork
-from outbox_core.engine.dispatch.overflow import Overflow
+from outbox_core.engine.dispatch.planner import Overflow
 from outbox_core.engine.model.effect import DueEffect
 
 

@@ -8,12 +8,11 @@ from unittest.mock import Mock
 import pytest
 
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.engine.dispatch.claim_size import ClaimSize
+from outbox_core.engine.dispatch.capacity import ClaimSize
 from outbox_core.engine.dispatch.claimer import Claimer
 from outbox_core.engine.dispatch.messages import Found, RunEnded
 from outbox_core.engine.dispatch.peers import Peers
-from outbox_core.engine.dispatch.poller import Poller
-from outbox_core.engine.dispatch.standby import Standby
+from outbox_core.engine.dispatch.poller import Poller, Standby
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.model.effect import DueEffect, NewTask
 from outbox_core.engine.model.flow import NO_FLOW

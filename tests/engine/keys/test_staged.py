@@ -14,7 +14,7 @@ from pymongo.errors import PyMongoError
 from pymongo.monitoring import CommandListener
 
 from outbox_core import ContentionError
-from outbox_core.engine.keys.store.staged_codec import decode_staged_call
+from outbox_core.engine.keys.store.staged_mongo import decode_staged_call
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.subscriptions.drain import Step, drain_batch
 from outbox_core.tasks.sending.staged_calls import relay_staged

@@ -17,7 +17,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from outbox_core import DurableTask, InvalidInputError, StrictModeError, install
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
-from outbox_core.engine.mongo import same_cluster
+from outbox_core.engine.mongo import sessions
 from outbox_core.tasks.sending.joining import django_transaction
 from tests.deploy.mongo_servers import Member
 from tests.stores.mongo.conftest import admin  # noqa: F401 - pytest uses it
@@ -166,15 +166,15 @@ def test_replica_sets_with_the_same_name_and_members_are_distinguished(tmp_path,
         own, foreign = (f"mongodb://localhost:{one.port}/?directConnection=true" for one in (ours, theirs))
         assert outcome(shop, foreign) == REFUSED
         # As when two containers that both call themselves mongo:27017 are reached through forwarded ports.
-        server = same_cluster._server
-        monkeypatch.setattr(same_cluster, "_server", lambda one: server(one)._replace(members=frozenset({"mongo"})))
+        server = sessions._server
+        monkeypatch.setattr(sessions, "_server", lambda one: server(one)._replace(members=frozenset({"mongo"})))
         assert outcome(shop, foreign) == REFUSED
         assert outcome(shop, own) == ACCEPTED
 
 
 def test_unverified_session_passes_for_a_user_who_may_read_and_write(admin, monkeypatch):  # noqa: F811
-    server = same_cluster._server
-    monkeypatch.setattr(same_cluster, "_server", lambda one: server(one)._replace(process_id=None))  # As two routers.
+    server = sessions._server
+    monkeypatch.setattr(sessions, "_server", lambda one: server(one)._replace(process_id=None))  # As two routers.
     with application(monkeypatch) as shop:
         host, port = admin.address
         url = f"mongodb://app:app@{host}:{port}/?authSource=outbox"
@@ -182,8 +182,8 @@ def test_unverified_session_passes_for_a_user_who_may_read_and_write(admin, monk
 
 
 def test_unverified_session_fires_for_a_narrower_user_who_is_checked_once_that_is_possible(admin, monkeypatch):  # noqa: F811
-    server = same_cluster._server
-    monkeypatch.setattr(same_cluster, "_server", lambda one: server(one)._replace(process_id=None))  # As two routers.
+    server = sessions._server
+    monkeypatch.setattr(sessions, "_server", lambda one: server(one)._replace(process_id=None))  # As two routers.
     with application(monkeypatch) as shop:
         _host, port = admin.address
         events = {"resource": {"db": "outbox", "collection": "board_events"}, "actions": ["find", "insert"]}
@@ -200,6 +200,6 @@ def test_unverified_session_fires_for_a_narrower_user_who_is_checked_once_that_i
             shop.outbox.runtime.checks.configure(strict=False, allow=["unverified-session"])
             assert not shop.outbox.append("acme", session=session, **EVENT).duplicate
             admin.outbox.command("updateUser", "narrow", roles=["readWrite"])
-            monkeypatch.setattr(same_cluster, "_reads_marker", lambda *_: False)
+            monkeypatch.setattr(sessions, "_reads_marker", lambda *_: False)
             with pytest.raises(InvalidInputError, match="not the outbox's"):
                 shop.outbox.append("acme", session=session, **EVENT)

@@ -8,7 +8,7 @@ import pytest
 from pymongo import AsyncMongoClient
 
 from outbox_core.engine.run.branches import _warn_of_survivor, current_branches
-from outbox_core.engine.run.coroutines import run_coroutine
+from outbox_core.engine.run.event_loop import run_coroutine
 
 pytestmark = pytest.mark.promise("T22")
 

@@ -8,8 +8,8 @@ import pytest
 from celery import group
 
 from outbox_core.engine.model.effect import Claim, Holder
-from outbox_core.engine.settle.combined import CombinedCommit
 from outbox_core.engine.settle.starting import Start
+from outbox_core.engine.settle.writer import CombinedCommit
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.effects_codec import EFFECTS, decode_effect
 from outbox_core.errors import RetryLater

@@ -8,7 +8,7 @@ import pytest
 
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.loop import IDLE, Loop
-from outbox_core.engine.settle.cutoff import Cutoff
+from outbox_core.engine.settle.recovery import Cutoff
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import parse_settings
 from tests.engine.settle.worker import LEASE, Worker

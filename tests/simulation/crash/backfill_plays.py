@@ -7,8 +7,7 @@ from outbox_core.engine.model.flow import Flow
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.run.slice import run_slice
-from outbox_core.operations.backfill.running import Backfill
-from outbox_core.operations.backfill.selecting import event_range
+from outbox_core.operations.backfill.running import Backfill, event_range
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.engine.world import first_letter, run_queues
 from tests.oracle.evidence import Promise, Rest

@@ -17,7 +17,7 @@ from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.erasing.tasks import TaskEraser
 from outbox_core.operations.erasing.tenant import TenantErasure
 from outbox_core.operations.retention.events import prune_events
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from outbox_core.operations.tasks.again import Repeater
 from outbox_core.operations.tasks.data import DataChanger, Retention
 from outbox_core.operations.tasks.store.moving import MongoTenantTasks

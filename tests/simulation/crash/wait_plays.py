@@ -6,7 +6,7 @@ from outbox_core.engine.model.dead_letters import AUDIT_WAIT_ENDED
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.audit import MongoAuditLog
-from outbox_core.operations.tasks.ending_waits import WaitEnder
+from outbox_core.operations.tasks.waits import WaitEnder
 from tests.simulation.crash.step_plays import _SENT, _finishes, _note, _play, _row, _run, _stored, _task, _then
 
 

@@ -10,7 +10,7 @@ from unittest.mock import patch
 from celery import chain, chord, group
 
 from outbox_core import Batch, Limit
-from outbox_core.engine.dispatch.wakeups import Wakeups
+from outbox_core.engine.dispatch.peers import Wakeups
 from outbox_core.engine.limits.claiming.reading import Reading
 from outbox_core.engine.limits.store.lines_mongo import MongoLines
 from outbox_core.engine.store.polling import Polling

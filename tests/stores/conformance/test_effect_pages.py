@@ -14,7 +14,7 @@ from outbox_core.events.store.log import MongoEventLog
 from outbox_core.operations.listing import list_effects
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
-from outbox_core.tasks.store.effects.model import MAX_SCANNED
+from outbox_core.tasks.store.effects.reading import MAX_SCANNED
 from tests.harness.examples import (
     append,
     by_edge,
@@ -32,7 +32,7 @@ from tests.harness.examples import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.tasks.store.effects.model import EffectPage
+    from outbox_core.tasks.store.effects.reading import EffectPage
     from tests.harness.base import Harness
 
 LEASE = timedelta(seconds=60)

@@ -17,7 +17,7 @@ from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import JOURNAL_ITEMS, JournalEntry
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
-from outbox_core.tasks.store.effects.model import CreatedEffect
+from outbox_core.tasks.store.effects.reading import CreatedEffect
 from tests.harness.base import ACME
 from tests.harness.examples import append, attributes, dead_event, event, materialize, new_effect, subscription
 

@@ -56,7 +56,7 @@ from outbox_core.observers.store.protocols import StreamPage
 from outbox_core.observers.store.stream import MongoLifecycleStream
 from outbox_core.operations.erasing.store.mongo import MongoTenantData
 from outbox_core.operations.events.store.erasing import MongoEventData
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.subscriptions.endpoints import endpoint_key
 from outbox_core.subscriptions.store.group import MongoGroup

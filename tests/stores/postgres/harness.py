@@ -8,8 +8,7 @@ import pytest
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
-from outbox_core.engine.store.audit import MongoAuditLog
-from outbox_core.engine.store.audit_codec import AuditRecord
+from outbox_core.engine.store.audit import AuditRecord, MongoAuditLog
 from outbox_core.observers.events import id_prefix
 from outbox_core.observers.postgres.stream import APPEND, event_of
 from tests.harness.base import Harness

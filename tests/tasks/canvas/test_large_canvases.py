@@ -9,7 +9,7 @@ from celery import chain, chord, group
 from outbox_core import InvalidInputError
 from outbox_core.common.limits import Limits
 from outbox_core.engine.store.maintenance import MongoMaintenance
-from outbox_core.tasks.canvas import batches, width
+from outbox_core.tasks.canvas import batches, limits
 from outbox_core.tasks.canvas.batches import STORE_CALLS
 from tests.engine.model.sizes import BIG
 from tests.tasks.canvas.shop import OPERATOR
@@ -145,8 +145,8 @@ def test_a_member_can_be_revoked_while_it_waits_in_a_batch(flows, monkeypatch):
 
 @pytest.mark.parametrize("start", [called, after_transaction])
 def test_a_chord_above_the_limit_is_refused_by_its_call(flows, monkeypatch, start):
-    monkeypatch.setattr(width, "MEMBERS_IN_SMALLEST_CACHE", 2)
-    monkeypatch.setattr(width, "MAX_MEMBERS", 4)
+    monkeypatch.setattr(limits, "MEMBERS_IN_SMALLEST_CACHE", 2)
+    monkeypatch.setattr(limits, "MAX_MEMBERS", 4)
     with pytest.raises(InvalidInputError, match="has 5 members, above the limit of 4; let each member take a list"):
         start(flows, group(flows.value.si(number) for number in range(5)))
     assert flows.unfinished() == {}
@@ -163,8 +163,8 @@ WIDE = {
 @pytest.mark.parametrize("how", ["call", "replace"])
 @pytest.mark.parametrize("shape", WIDE)
 def test_a_workflows_group_is_refused_before_its_members_are_built(flows, monkeypatch, shape, how):
-    monkeypatch.setattr(width, "MEMBERS_IN_SMALLEST_CACHE", 2)
-    monkeypatch.setattr(width, "MAX_MEMBERS", 4)
+    monkeypatch.setattr(limits, "MEMBERS_IN_SMALLEST_CACHE", 2)
+    monkeypatch.setattr(limits, "MAX_MEMBERS", 4)
 
     def fan_out(task):
         signature = WIDE[shape](flows.value)
@@ -178,7 +178,7 @@ def test_a_workflows_group_is_refused_before_its_members_are_built(flows, monkey
 
 
 def test_the_limit_grows_with_the_cache_and_is_lower_for_keys(timed, monkeypatch):
-    monkeypatch.setattr(width, "MEMBERS_IN_SMALLEST_CACHE", 2)
+    monkeypatch.setattr(limits, "MEMBERS_IN_SMALLEST_CACHE", 2)
     monkeypatch.setattr(MongoMaintenance, "cache_bytes", lambda _: 2**30)
     called(timed, [timed.value.si(number) for number in range(8)])
     with pytest.raises(InvalidInputError, match="3 have a key and count 3 times, above the limit of 8 for"):

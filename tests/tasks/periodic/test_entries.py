@@ -15,7 +15,7 @@ from outbox_core.operations.health.doctor import Doctor
 from outbox_core.tasks.periodic.firing import Firing
 from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.testing import OutboxTest
-from outbox_core.worker.celery.periodic_beat import PeriodicBeat
+from outbox_core.worker.celery.beat_entries import PeriodicBeat
 from tests.tasks.deployment import published
 
 pytestmark = pytest.mark.promise("T21")
@@ -180,7 +180,7 @@ def test_beat_fires_in_place_of_workers_while_periodic_is_switched_on_and_off(ap
 def test_beat_sends_only_the_entries_that_depend_on_it_and_doctor_lists_them(app, monkeypatch):
     class Own(schedule): ...
 
-    monkeypatch.setattr("outbox_core.worker.celery.periodic_beat.Loop.start", lambda _: None)
+    monkeypatch.setattr("outbox_core.worker.celery.beat_entries.Loop.start", lambda _: None)
     install(app, periodic=True)
     app.task(name="plain", base=Task)(lambda: None)
     app.conf.beat_schedule = {

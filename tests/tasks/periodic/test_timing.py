@@ -8,7 +8,7 @@ import pytest
 from celery import Celery
 from celery.schedules import crontab
 
-from outbox_core.tasks.periodic.timing import Timing, timing_of
+from outbox_core.tasks.periodic.stored import Timing, timing_of
 
 START = datetime(2030, 1, 1, 0, 0, 30, tzinfo=UTC)
 END = START + timedelta(days=365)

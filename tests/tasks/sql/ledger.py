@@ -1,6 +1,6 @@
 """An application's table, which tasks write to with `run_once`."""
 
-from outbox_core.operations.retention.receipts import review_receipts
+from outbox_core.operations.retention.ending import review_receipts
 
 BOOK = "INSERT INTO bookings DEFAULT VALUES RETURNING id"
 

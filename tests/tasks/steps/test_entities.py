@@ -12,7 +12,7 @@ from outbox_core import InvalidInputError, NoReplyYetError, install
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.errors import ContentionError
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.tasks.signals import delivering, entities
+from outbox_core.tasks.signals import delivering
 from tests.tasks.flows import Flows
 from tests.tasks.steps.releases import OPERATOR
 from tests.waiting import wait_until
@@ -110,7 +110,7 @@ def test_a_repeated_id_starts_no_call_after_the_first_has_ended(flows, send):
 def test_a_sender_that_loses_the_race_to_start_a_call_learns_whether_its_signal_was_kept(
     carts, monkeypatch, conflicts, value, is_accepted
 ):
-    enqueue_tasks, enqueue = entities.enqueue_tasks, MongoEffectStore.enqueue
+    enqueue_tasks, enqueue = delivering.enqueue_tasks, MongoEffectStore.enqueue
     errors = [ContentionError("write conflict")] * conflicts
 
     def conflict(*args, **options):
@@ -119,12 +119,12 @@ def test_a_sender_that_loses_the_race_to_start_a_call_learns_whether_its_signal_
         return enqueue(*args, **options)
 
     def lose(*args):
-        monkeypatch.setattr(entities, "enqueue_tasks", enqueue_tasks)
+        monkeypatch.setattr(delivering, "enqueue_tasks", enqueue_tasks)
         assert carts.add("tea", signal_id="order") is True
         monkeypatch.setattr(MongoEffectStore, "enqueue", conflict)
         return enqueue_tasks(*args)
 
-    monkeypatch.setattr(entities, "enqueue_tasks", lose)
+    monkeypatch.setattr(delivering, "enqueue_tasks", lose)
     assert carts.add(value, signal_id="order") is is_accepted
     assert not errors
     assert carts.work() == [["tea"]]

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import install
-from outbox_core.tasks.values.plain import from_plain
+from outbox_core.tasks.values.encoding import from_plain
 
 pytestmark = pytest.mark.promise("T31")
 

@@ -7,7 +7,7 @@ import pytest
 from celery import group
 
 from outbox_core import DurableTask, EffectNotFoundError, InvalidInputError
-from outbox_core.operations.retention.store.events import MongoRetention
+from outbox_core.operations.retention.store.pruning import MongoRetention
 from tests.tasks.steps.releases import Service
 
 pytestmark = pytest.mark.promise("T12")

@@ -15,7 +15,7 @@ from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.payload import stored_count, stored_text, stored_time
 from outbox_core.engine.keys.named import AWAITS_RELAY, CALLED_AT, NAMED, OlderCalls
 from outbox_core.engine.keys.store.named_codec import LACKS_KEYS, NAMED_POSITION, keys_update
-from outbox_core.engine.keys.store.staged_codec import first_batch
+from outbox_core.engine.keys.store.staged_mongo import first_batch
 from outbox_core.engine.keys.store.unique_keys_mongo import UNIQUE_KEYS, stored_receipts
 from outbox_core.engine.limits.lasting import LASTING_PERMIT
 from outbox_core.engine.model.order import EPOCH, in_ms

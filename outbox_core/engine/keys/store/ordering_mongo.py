@@ -24,7 +24,7 @@ from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.staged import StagedKey, is_staging_key
 from outbox_core.engine.keys.store.named_codec import own_positions
-from outbox_core.engine.keys.store.staged_codec import next_positions, staged_filter
+from outbox_core.engine.keys.store.staged_mongo import next_positions, staged_filter
 from outbox_core.engine.model.effect import DueEffect, Unblocked
 from outbox_core.engine.model.flow import BACKFILL_RANK, LAUNCH_KEYS
 from outbox_core.engine.model.outcomes import TransitionValues

@@ -7,13 +7,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.limits.choice import choose
-from outbox_core.engine.limits.claiming.outlook import Wait, note_waits, waits_of
-from outbox_core.engine.limits.claiming.parking import LONG_WAIT_S, Parking
+from outbox_core.engine.limits.choice import choose, new_tickets, reserved_turns
+from outbox_core.engine.limits.claiming.parking import LONG_WAIT_S, Parking, Wait, note_waits, waits_of
 from outbox_core.engine.limits.claiming.permits import Permits
 from outbox_core.engine.limits.claiming.rules import ClaimScope
 from outbox_core.engine.limits.lasting import LastingPermit
-from outbox_core.engine.limits.tickets import new_tickets, reserved_turns
 from outbox_core.engine.model.effect import Reservation
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.stored_queues import StoredQueue

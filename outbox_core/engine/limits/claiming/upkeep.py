@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.engine.limits.store.idle_mongo import IDLE_PAGE
+from outbox_core.engine.limits.store.limiters_mongo import IDLE_PAGE
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import AccessDeniedError
 

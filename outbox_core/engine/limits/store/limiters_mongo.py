@@ -1,20 +1,28 @@
-"""Read and write limiters, the stored state of concurrency and rate limits, on MongoDB."""
+"""Read, write and delete limiters, the stored state of concurrency and rate limits, on MongoDB.
+
+The reads include what decides whether the permits of some effects still count.
+
+`delete_idle` deletes the documents of idle tenants and keys. A TTL index cannot do this, because it could delete a
+limiter whose permits are still in use.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany, UpdateOne
 
-from outbox_core.common.ids import split_key
-from outbox_core.common.payload import stored_time
-from outbox_core.engine.limits.limiters import TURN_KEPT, Limiter
+from outbox_core.common.ids import split_key, task_key
+from outbox_core.common.payload import stored_count, stored_time
+from outbox_core.engine.limits.lasting import LASTING_PERMIT
+from outbox_core.engine.limits.limiters import IDLE_AFTER, ROW_FIELDS, TURN_KEPT, UNDO_STATE, Limiter
 from outbox_core.engine.limits.lines import LINE
+from outbox_core.engine.limits.quotas import limit_of
 from outbox_core.engine.limits.store import limiters_codec as codec
-from outbox_core.engine.limits.store.idle_mongo import delete_idle
+from outbox_core.engine.limits.store.limiters_codec import IDLE_AT, adding_starts, decode_override, stored_minute
 from outbox_core.engine.limits.store.lines_mongo import waking
-from outbox_core.engine.limits.store.permitted_mongo import PERMITTED_FIELDS, with_undo_states
 from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
 from outbox_core.engine.mongo.errors import translated
@@ -26,12 +34,24 @@ from outbox_core.engine.store.transitions_codec import NOW
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
+    from datetime import datetime
 
+    from pymongo.collection import Collection as MongoCollection
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.limits.controls import Controls, Hold, Override
     from outbox_core.engine.limits.limiters import PermitRequest, Ticket, Unused, WaitingQueue
+    from outbox_core.engine.limits.lines import Row
+
+    Documents = MongoCollection[dict[str, Any]]
+
+IDLE_PAGE = 500
+_CHANGING = (IDLE_AT, "granted_at", "held_until", "override.at", "of_queue")
+"""Every write that makes a document needed again changes one of these fields."""
+
+_UNDO_IDS = ("kept_by", "undone_by")
+PERMITTED_FIELDS = dict.fromkeys((*ROW_FIELDS, "queue", *_UNDO_IDS, LASTING_PERMIT), 1)
 
 
 class MongoLimiters:
@@ -186,3 +206,89 @@ class MongoLimiters:
         idle_at = {"$cond": [f"${codec.IDLE_AT}", NOW, "$$REMOVE"]}
         released = {"held_until": "$$REMOVE", "held_by": "$$REMOVE", codec.IDLE_AT: idle_at}
         self._write([UpdateMany({"_id": {"$in": ids}}, [{"$set": released}]), *self._waking(keys)])
+
+
+def delete_idle(limiters: Documents, effects: Documents) -> int:
+    """Check a page of the documents whose IDLE_AT has passed, and delete the unneeded ones. Return the page's size."""
+    join = {"from": effects.name, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
+    pipeline: list[dict[str, Any]] = [
+        {"$match": {IDLE_AT: {"$lte": estimated_now(limiters.database)}}},
+        {"$limit": IDLE_PAGE},
+        {"$lookup": {**join, "pipeline": [{"$project": PERMITTED_FIELDS}]}},
+        {"$set": {"now": NOW}},
+    ]
+    with translated():
+        found = list(limiters.aggregate(pipeline, batchSize=IDLE_PAGE + 1))
+        rows = with_undo_states(effects, (row for document in found for row in document["permitted"]))
+        idle = []
+        writes = []
+        for document in found:
+            if update := _keeping(document, rows):
+                writes.append(UpdateOne(_unchanged(document), update))
+            else:
+                idle.append(document)
+        if idle and limiters.delete_many({"$or": list(map(_unchanged, idle))}).deleted_count:
+            writes += _keeping_starts(idle)
+        if writes:
+            limiters.bulk_write(writes)
+    return len(found)
+
+
+def _keeping(document: Mapping[str, Any], rows: Mapping[str, Row]) -> dict[str, Any] | None:
+    """Return the update that postpones the next check of a document that is still needed, or else None."""
+    if decode_override(document):
+        return {"$unset": {IDLE_AT: ""}}
+    now: datetime = document["now"]
+    limiter = Limiter.of(document, now)
+    has_permits = any(not permit.has_ended(rows.get(permit.effect_id), now) for permit in limiter.permits)
+    has_turns = limiter.tickets or any(map(limiter.is_waiting, limiter.queues))
+    owes = limiter.rate and limiter.owed_now
+    if has_permits or has_turns or owes or limiter.held_until > now:
+        return {"$set": {IDLE_AT: max(now + IDLE_AFTER, limiter.held_until)}}
+    return None
+
+
+def _unchanged(document: Mapping[str, Any]) -> dict[str, Any]:
+    values = {**document, "override.at": None}
+    return {"_id": document["_id"], **{name: {"$eq": values.get(name)} for name in _CHANGING}}
+
+
+def _keeping_starts(deleted: Sequence[Mapping[str, Any]]) -> list[UpdateOne]:
+    """Return the writes that add the recent starts of deleted limiters to those of their whole limits."""
+    starts: Counter[tuple[str, int]] = Counter()
+    for document in deleted:
+        limit = limit_of(str(document["_id"]))
+        minute = stored_minute(document)
+        starts[limit, minute] += stored_count(document, "starts")
+        starts[limit, minute - 1] += stored_count(document, "earlier_starts")
+    return [
+        UpdateOne({"_id": limit}, adding_starts(minute, count), upsert=True)
+        for (limit, minute), count in sorted(starts.items())
+        if count
+    ]
+
+
+def with_undo_states(effects: MongoCollection[dict[str, Any]], permitted: Iterable[Row]) -> dict[str, Row]:
+    """Return the effects by id. If any with a lasting permit was undone, one more read adds their UNDO_STATE.
+
+    Only an undo that has the same permit counts. A failed call without undos is marked as undone by its caller's.
+    """
+    rows = {row["_id"]: row for row in permitted}
+    undone = [
+        (row, task_key(row["tenant_id"], str(row[name])))
+        for row in rows.values()
+        for name in _UNDO_IDS
+        if row.get(name) and LASTING_PERMIT in row
+    ]
+    if not undone:
+        return rows
+    ids = [undo_id for _row, undo_id in undone]
+    query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({row["tenant_id"] for row, _undo_id in undone})}}
+    with translated():
+        found = effects.find(query, ["state", LASTING_PERMIT], hint=BY_ID, batch_size=len(ids) + 1)
+        undos = {undo["_id"]: undo for undo in found}
+    for row, undo_id in undone:
+        undo = undos.get(undo_id, {})
+        if undo.get(LASTING_PERMIT) == row[LASTING_PERMIT]:
+            rows[row["_id"]] = {**row, UNDO_STATE: undo.get("state")}
+    return rows

@@ -12,16 +12,15 @@ from outbox_core.engine.limits.limiters import ROW_FIELDS, Limiter
 from outbox_core.engine.limits.lines import LINE, Line, line_id
 from outbox_core.engine.limits.quotas import LASTING
 from outbox_core.engine.limits.store.limiters_codec import LIMITERS, control_ids, decode_controls
+from outbox_core.engine.limits.store.limiters_mongo import PERMITTED_FIELDS, with_undo_states
 from outbox_core.engine.limits.store.lines_mongo import IS_PARKED, decode_line
-from outbox_core.engine.limits.store.permitted_mongo import PERMITTED_FIELDS, with_undo_states
 from outbox_core.engine.limits.survey import MAX_DUE_LINES, Survey
 from outbox_core.engine.model.chunks import CHUNK_CHARS
 from outbox_core.engine.model.flow import BACKFILL_RANK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, UnlessIndexIsPending, estimated_now, server_now
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import CLAIM_ORDER, LAST_FIRST
 from outbox_core.engine.mongo.locks import claimable, locked_ids
 from outbox_core.engine.store.effects_codec import EFFECTS

@@ -10,11 +10,14 @@ A stopped task that has no undos can get such a call too, which only waits for t
 that `render` has a permit, and is cancelled while it waits for `use_machine`. The call keeps that permit until
 `use_machine` has ended and been undone. `render` is only marked as `kept_by` the call, so a retry of its own caller can
 run it again.
+
+Retention and erasure must leave what is needed to call a task's undos; see `uncalled_undos`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -39,6 +42,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.effects import MongoEffectStore
 
 UNDO = "outbox.undo"
+
+UNDONE_RENEWAL = timedelta(days=1)
+"""How often the retention of a done task begins again while its undo is unfinished or has failed."""
 
 
 def is_undo_due(task: StoredEffect, *, has_failed_itself: bool = False) -> bool:
@@ -130,3 +136,14 @@ class Undoing:
         )
         self.effects.mark_undone(self.transaction, task.effect_id, undo.task_id, parts, only_keeps=only_keeps)
         return [*(call for call in calls if not isinstance(call.chord_write, Part)), undo]
+
+
+def uncalled_undos(task: StoredEffect) -> str:
+    """Return why erasing a task that has ended would drop undos, as the rest of a sentence about it, or ""."""
+    if task.state == State.FAILED and task.name == UNDO:
+        return "has not called all the undos of its task; retry it, or cancel it to drop them"
+    if task.state == State.FAILED and task.has_undo and not task.skips_undo:
+        return "has undos that have not run; cancel it first, which runs them unless you add --without-undo"
+    if is_undo_due(task):
+        return "has undos that have not run; let a worker start them"
+    return ""

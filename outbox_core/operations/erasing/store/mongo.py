@@ -23,11 +23,11 @@ from outbox_core.engine.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.engine.store.effects_codec import AUDIT, EFFECTS, REVOCATIONS, RUNS, revocations_filter
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.workflows.ending import FORGET_RESULTS
-from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.chords_mongo import CHORDS
 from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.operations.events.store.search import WITHOUT_CONTENT
 from outbox_core.schema.steps import STEPS
-from outbox_core.tasks.output.store.codec import OUTPUT
+from outbox_core.tasks.output.store.pages import OUTPUT
 from outbox_core.tasks.store.ended import SCAN_S, of_tenant
 from outbox_core.telemetry.store import forget_failures
 

@@ -15,17 +15,16 @@ from outbox_core.engine.model.causes import CAUSE, PUBLISHER, SOURCE, is_batch_s
 from outbox_core.engine.model.effect import Attributes
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.client import TOLERANT, UnlessIndexIsPending
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.documents import decode_leniently, ids_of, raw, whole_number
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
 from outbox_core.engine.workflows.places import root_key
-from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.chords_mongo import CHORDS
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.store.codec import decode_journal
 from outbox_core.events.store.log import decode_entry

@@ -18,11 +18,10 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.engine.model.effect import LAUNCH, RESTORED, TASK
 from outbox_core.engine.model.outcomes import TransitionValues
 from outbox_core.engine.model.states import QUARANTINE, UNFINISHED, State
-from outbox_core.engine.mongo.client import TOLERANT, server_now
+from outbox_core.engine.mongo.client import TOLERANT, require_fit, server_now
 from outbox_core.engine.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
-from outbox_core.engine.mongo.features import require_fit
 from outbox_core.engine.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.engine.store.audit_codec import audit_document
+from outbox_core.engine.store.audit import audit_document
 from outbox_core.engine.store.effects_codec import AUDIT
 from outbox_core.engine.store.transitions_codec import edge_filter, edge_update
 from outbox_core.errors import AccessDeniedError, ConfigurationError, TransientError

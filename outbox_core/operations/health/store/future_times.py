@@ -14,15 +14,14 @@ from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.server_clock import CLOCK_TOLERANCE, Timed
 from outbox_core.engine.model.states import State
-from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.client import TOLERANT, UnlessIndexIsPending
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
-from outbox_core.engine.pauses.store.pauses_codec import CURSORS
+from outbox_core.engine.pauses.store.pauses_mongo import CURSORS
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.polling import SCHEDULES
 from outbox_core.engine.store.transitions_codec import LAST_DATE, NOW
-from outbox_core.engine.store.workers_codec import WORKERS
+from outbox_core.engine.store.workers import WORKERS
 from outbox_core.events.subscriptions import CatchUp
 
 if TYPE_CHECKING:

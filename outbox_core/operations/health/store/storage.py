@@ -12,9 +12,8 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.engine.model.outcomes import ENQUEUED
 from outbox_core.engine.model.states import State
-from outbox_core.engine.mongo.client import TOLERANT, server_now
+from outbox_core.engine.mongo.client import TOLERANT, UnlessIndexIsPending, server_now
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.operations.health.store.deployment import COLLECTIONS
 

@@ -1,9 +1,9 @@
-"""Make the reads and writes of the operators of limits on MongoDB."""
+"""The reads and writes on MongoDB that only the operators of limits need. Claims use the stores in `engine/limits/`."""
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pymongo import UpdateMany
 
@@ -15,15 +15,13 @@ from outbox_core.engine.limits.quotas import SHARED, limit_of
 from outbox_core.engine.limits.store.limiters_codec import IDLE_AT, LIMITERS, OPERATED, decode_override, starts_since
 from outbox_core.engine.limits.store.lines_mongo import waking
 from outbox_core.engine.model.states import LIVE, State
-from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
+from outbox_core.engine.mongo.client import LOCAL, TOLERANT, UnlessIndexIsPending, estimated_now
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID, LIVE_STATES
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW
-from outbox_core.operations.limits.store.lasting_permits import in_progress
-from outbox_core.operations.limits.store.model import CallSample, SampledCall
+from outbox_core.operations.limits.store.waiting import in_progress
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -48,6 +46,21 @@ _STRETCHES = 20
 _SAMPLED_PER_STRETCH = 50
 _SAMPLED_FIELDS = ["tenant_id", "not_before", CHARGES]
 _STARTS_FIELDS = ["minute", "starts", "earlier_starts"]
+
+
+class SampledCall(NamedTuple):
+    """A call that is running, or is due and waits."""
+
+    tenant_id: str
+    charges: Charges
+    is_running: bool
+
+
+class CallSample(NamedTuple):
+    """Some of the calls of stored queues. If it `is_complete`, it has all that are running or due."""
+
+    calls: Sequence[SampledCall]
+    is_complete: bool
 
 
 class MongoLimitAdmin:

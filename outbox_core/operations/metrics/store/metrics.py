@@ -17,12 +17,11 @@ from outbox_core.engine.model.dead_letters import LetterKind
 from outbox_core.engine.model.effect import DEAD_EVENT
 from outbox_core.engine.model.states import LIVE, State
 from outbox_core.engine.model.stored_queues import ENDPOINT, StoredQueue
-from outbox_core.engine.mongo.client import TOLERANT, server_now
+from outbox_core.engine.mongo.client import TOLERANT, lacks_index, server_now
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import lacks_index
 from outbox_core.engine.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.engine.pauses.store.pauses_codec import CURSORS, PAUSES
+from outbox_core.engine.pauses.store.pauses_mongo import CURSORS, PAUSES
 from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.polling import SCHEDULES
@@ -66,7 +65,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.limits.charges import Charges
     from outbox_core.engine.store.store import Store
     from outbox_core.engine.telemetry.task_runs import RecentRuns, Runs, Series, TaskCounts
-    from outbox_core.operations.limits.store.lasting_permits import DueLine
+    from outbox_core.operations.limits.store.waiting import DueLine
     from outbox_core.operations.metrics.store.codec import ConsumerProgress
     from outbox_core.telemetry.metrics import ActiveAlarm, Activity
 

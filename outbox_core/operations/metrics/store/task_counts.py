@@ -14,7 +14,7 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.telemetry.task_runs import TaskCount, TaskCounts
-from outbox_core.operations.tasks.store.claimed import Claimed, read_claimed
+from outbox_core.operations.tasks.store.search import Claimed, read_claimed
 from outbox_core.tasks.states import TaskState, task_state
 from outbox_core.tasks.store.matches import MongoMatches
 

@@ -16,18 +16,16 @@ from outbox_core.engine.model.order import EPOCH
 from outbox_core.engine.model.outcomes import DELIVERED, DISCARDED, TransitionValues
 from outbox_core.engine.model.states import DISCARD, State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.mongo.client import estimated_now
+from outbox_core.engine.mongo.client import UnlessIndexIsPending, estimated_now
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update
 from outbox_core.engine.workflows.store.steps_codec import reply_key
-from outbox_core.operations.tasks.store.needed import NeededTasks
-from outbox_core.tasks.output.store.codec import OUTPUT
-from outbox_core.tasks.output.store.pages import erase_output
+from outbox_core.operations.tasks.store.retention import NeededTasks
+from outbox_core.tasks.output.store.pages import OUTPUT, erase_output
 from outbox_core.tasks.store.ended import DONE, ERASE, SCAN_S, chord_ids_of, of_tenant
 from outbox_core.tasks.store.erased_codec import DONE_BUILT_IN, ERASED_MESSAGE, WITH_MESSAGE
 from outbox_core.telemetry.store import forget_failures

@@ -12,9 +12,8 @@ from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.queues_codec import one_queue
-from outbox_core.operations.tasks.store.chord_bodies import ChordBodies
 from outbox_core.operations.tasks.store.erasing import ErasingTasks
-from outbox_core.operations.tasks.store.expiring import ExpiringTasks
+from outbox_core.operations.tasks.store.retention import ChordBodies, ExpiringTasks
 from outbox_core.tasks.store.ended import DONE
 
 if TYPE_CHECKING:

@@ -1,4 +1,7 @@
-"""Cross-tenant lookups for operators."""
+"""Cross-tenant lookups for operators.
+
+They include what the workers hold, and the newest launches of one subscription with their run records.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,14 @@ from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.outcomes import RunRecord
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.mongo.client import TOLERANT
+from outbox_core.engine.mongo.client import TOLERANT, UnlessIndexIsPending
 from outbox_core.engine.mongo.documents import ids_of, raw, readable
 from outbox_core.engine.mongo.errors import translated
-from outbox_core.engine.mongo.features import UnlessIndexIsPending
 from outbox_core.engine.mongo.indexes import BY_ID, COUNT_S, STATE_INDEX
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
+from outbox_core.engine.store.workers import WORKERS, decode_workers
 from outbox_core.engine.workflows.versions import VERSION
-from outbox_core.operations.tasks.store.claimed import read_claimed
+from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.parameters import KnownParameters
 from outbox_core.tasks.scan import (
     MATCH,
@@ -34,8 +37,8 @@ from outbox_core.tasks.scan import (
     ScanExtent,
     TaskPosition,
 )
-from outbox_core.tasks.started import MAX_CLAIMED
-from outbox_core.tasks.store.effects.listing import FINISHED_AT
+from outbox_core.tasks.states import MAX_CLAIMED, started_ids
+from outbox_core.tasks.store.effects.reading import FINISHED_AT
 from outbox_core.tasks.store.matches import MongoMatches
 from outbox_core.tasks.store.scan_codec import (
     candidate_ranges,
@@ -51,6 +54,9 @@ from outbox_core.tasks.store.scan_codec import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from pymongo.database import Database
+
+    from outbox_core.engine.model.workers import Worker
     from outbox_core.engine.store.store import Store
     from outbox_core.tasks.scan import TaskScan
 
@@ -60,6 +66,11 @@ _RUN_FIELDS = ["bot_id", "started_at", "finished_at", "result", "error"]
 _T = TypeVar("_T")
 
 OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consumer_cursors", "schedules": "schedules"}
+
+_FIELDS = [
+    *("tenant_id", "kind", "bot_id", "queue", "rank", "due_at", "not_before"),
+    *("claim_id", "claimed_by", "claimed_at", "batch_size"),
+]
 
 
 class FirstEffect(NamedTuple):
@@ -320,3 +331,29 @@ def _error_count(group: Mapping[str, Any]) -> ErrorCount:
         last_at=group["last_at"],
         latest=list(map(str, group["latest"])),
     )
+
+
+class Claimed(NamedTuple):
+    """Claimed effects, and the ids of those that have `started`. That is None if there may be more than were read."""
+
+    rows: Sequence[Mapping[str, Any]]
+    started: frozenset[str] | None
+
+
+def read_claimed(database: Database[dict[str, Any]], now: datetime, limit: int = MAX_CLAIMED) -> Claimed:
+    """Read up to `limit` claimed effects of all tenants, and the reports of their workers. Raises TransientError."""
+    database = database.with_options(codec_options=TOLERANT)
+    with translated():
+        found = database[EFFECTS].find({"state": State.CLAIMED.value}, _FIELDS, hint="due")
+        rows = list(found.limit(limit).batch_size(limit))
+    if len(rows) == limit:
+        return Claimed(rows, None)
+    return Claimed(rows, started_ids(map(StoredEffect, rows), _workers(database, now) if rows else (), now))
+
+
+def _workers(database: Database[dict[str, Any]], now: datetime) -> Sequence[Worker]:
+    try:
+        with translated():
+            return decode_workers(database[WORKERS].find({}, {"tasks": 0}), now)
+    except AccessDeniedError:
+        return ()

@@ -1,7 +1,13 @@
-"""Reads of workflows on MongoDB."""
+"""The reads on MongoDB with which operators find the tasks, chords and steps of a workflow.
+
+Of a long workflow's pages of steps, only a part is read; see `engine/workflows/pages.py`.
+"""
 
 from __future__ import annotations
 
+import json
+import re
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
@@ -13,11 +19,11 @@ from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.workflows.places import root_key
-from outbox_core.engine.workflows.store.chords_codec import CHORDS, chord_key
+from outbox_core.engine.workflows.store.chords_mongo import CHORDS, chord_key
 from outbox_core.tasks.states import NEVER_FINISHED
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Container, Mapping, Sequence
 
     from outbox_core.engine.store.store import Store
 
@@ -123,3 +129,26 @@ def _only(fields: Sequence[str]) -> dict[str, bool]:
 
 def _of(tenant_id: str | None) -> dict[str, str]:
     return {} if tenant_id is None else {"tenant_id": tenant_id}
+
+
+def listing_pages_from(task: StoredEffect, start: int, without: Container[str] = ()) -> StoredEffect:
+    """Return a copy of a task that lists only its paged steps from a position on, `without` some pages."""
+    steps = {}
+    for position, step in task.steps.items():
+        kept = [one for one in step.pages if one.last >= start and one.page_id not in without]
+        ranges = [[one.page_id, max(one.first, start), one.last] for one in kept]
+        steps[position] = {**step.document, "pages": ranges}
+    return replace(task, document={**task.document, "steps": steps})
+
+
+def values_in_page(text: str) -> list[tuple[str, str]]:
+    """Return the name and encoded value of each step of a page that has one. A damaged page has none."""
+    try:
+        return [(step["name"], step["value"]) for step in json.loads(text).values() if "value" in step]
+    except (ValueError, TypeError, LookupError, AttributeError):
+        return []
+
+
+def member_ids(chord: Mapping[str, Any]) -> list[str]:
+    """Return the task ids in the `shape` of a stored chord, which may be malformed."""
+    return re.findall(r'"([^"]+)"', stored_text(chord, "shape"))

@@ -8,18 +8,16 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.model.states import State
 from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
-from outbox_core.operations.explain.reasons import Fault
+from outbox_core.operations.explain.waiting import Fault
 from outbox_core.operations.tasks.detail import task_detail
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.operations.tasks.store.workflows import MongoWorkflows
 from outbox_core.operations.tasks.workflow.calls import name_repeated_calls
-from outbox_core.operations.tasks.workflow.folding import by_urgency, fold
 from outbox_core.operations.tasks.workflow.graph import build_graph
 from outbox_core.operations.tasks.workflow.model import MemberPage, Node, WorkflowView
 from outbox_core.operations.tasks.workflow.outline import outline
 from outbox_core.operations.tasks.workflow.reading import read_workflow
-from outbox_core.operations.tasks.workflow.showing import show, show_apart
-from outbox_core.operations.tasks.workflow.undos import add_undos
+from outbox_core.operations.tasks.workflow.showing import add_undos, by_urgency, fold, show, show_apart
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:

@@ -18,8 +18,7 @@ from outbox_core.engine.workflows.chords import ChordState, end_task_id
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.latest_steps import with_all_calls
-from outbox_core.operations.tasks.store.workflows import MongoWorkflows
-from outbox_core.operations.tasks.store.workflows_protocol import member_ids
+from outbox_core.operations.tasks.store.workflows import MongoWorkflows, member_ids
 from outbox_core.operations.tasks.undos import UNDO_FIELDS
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold

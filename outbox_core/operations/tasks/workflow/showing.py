@@ -1,4 +1,8 @@
-"""Choose the items of a workflow that are shown, and describe them."""
+"""Choose the items of a workflow that are shown, and describe them.
+
+Most members of a large group are left out in a view that counts them instead. The undos of a task are put below it, in
+place of the calls of `outbox.undo`.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.engine.workflows.steps import MAX_STEPS
 from outbox_core.operations.tasks.model import StoredTask, stored_task
+from outbox_core.operations.tasks.undos import read_undos, shows_undos
 from outbox_core.operations.tasks.workflow.calls import name_calls
+from outbox_core.operations.tasks.workflow.graph import Item
 from outbox_core.operations.tasks.workflow.model import (
+    BY_URGENCY,
     MAX_NODES,
     MAX_TURNS,
     NEVER,
@@ -21,9 +29,11 @@ from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
     from datetime import datetime
 
-    from outbox_core.operations.tasks.workflow.graph import Item
+    from outbox_core.operations.tasks.store.workflows import MongoWorkflows
+    from outbox_core.operations.tasks.undos import UndoSummary
     from outbox_core.operations.tasks.workflow.reading import Records
 
 _MAPS = {"outbox.map": "celery.map", "outbox.starmap": "celery.starmap"}
@@ -40,6 +50,16 @@ _MAX_ANCESTORS = 5
 _RANKS: dict[str, int] = {TaskState.FAILED: 0, TaskState.CANCELLED: 1, TaskState.RUNNING: 2, TaskState.RETRYING: 2}
 """Unfinished items with a lower rank are chosen first."""
 _LAST_RANK = 3
+
+_MAX_UNFOLDED = 10
+_MAX_FAILED = 5
+_MAX_UNFINISHED = 3
+_MAX_RETRIED = 3
+_FAILED = (TaskState.FAILED, TaskState.RAISED, TaskState.CANCELLED)
+
+_MAX_UNDONE = 50
+_AFTER_CALLS = 2 * MAX_STEPS
+"""Above the `call_number` of every step."""
 
 
 class _Links(NamedTuple):
@@ -218,3 +238,67 @@ def _with_ancestors(item: Item, chosen: set[Item]) -> list[Item]:
         path.append(above)
         above = above.above
     return path
+
+
+def fold(items: list[Item], asked_id: str) -> list[Item]:
+    """Return the items, which are in display order, without the folded members and all that is below those."""
+    asked = {one for item in items if asked_id in (item.id, item.alias) for one in _upwards_from(item)}
+    folded: set[Item] = set()
+    for item in items:
+        if item.above in folded:
+            folded.add(item)
+        if item not in folded and len(item.members) > _MAX_UNFOLDED:
+            kept = _most_urgent(item)
+            item.is_folded = True
+            for current, steps in item.members.items():
+                if current not in kept and asked.isdisjoint(steps):
+                    folded.update(steps)
+    return [item for item in items if item not in folded]
+
+
+def by_urgency(group: Item) -> list[Item]:
+    """Return a group's members with the failed ones first and the succeeded ones last."""
+    return sorted(group.members, key=lambda member: BY_URGENCY.index(member.state) if member.state in BY_URGENCY else 0)
+
+
+def _most_urgent(group: Item) -> list[Item]:
+    """Return the first members that have failed, that have not finished, and that have succeeded after a retry."""
+    members = [member for member in by_urgency(group) if member.state != TaskState.SUCCEEDED or member.ignored]
+    failed = [member for member in members if member.state in _FAILED]
+    unfinished = [member for member in members if member.state not in _FAILED and member.started]
+    retried = [member for member in group.members if member.state == TaskState.SUCCEEDED and member.was_retried]
+    return [*failed[:_MAX_FAILED], *unfinished[:_MAX_UNFINISHED], *retried[:_MAX_RETRIED]]
+
+
+def _upwards_from(item: Item | None) -> Iterator[Item]:
+    while item is not None:
+        yield item
+        item = item.above
+
+
+def add_undos(items: dict[str, Item], records: Records, reads: MongoWorkflows, now: datetime) -> None:
+    """Add the undos of the asked task, and of the first others that have any. Undone tasks come first."""
+    tasks = [task for task in records.tasks.values() if shows_undos(task)]
+    tasks.sort(key=lambda task: (task.task_id != records.asked_id, not task.undone_by))
+    callers = set()
+    for task in tasks[:_MAX_UNDONE]:
+        if undos := read_undos(reads, records.tenant_id, task.task_id, now):
+            _place(items, task.task_id, undos)
+            callers.add(task.undone_by)
+    callers.discard("")
+    for item in items.values():
+        item.calls_undos = item.id in callers or (item.kind == "chord" and item.parent in callers)
+
+
+def _place(items: dict[str, Item], task_id: str, undos: Sequence[UndoSummary]) -> None:
+    for number, undo in enumerate(undos, _AFTER_CALLS):
+        item = items.get(undo.task_id)
+        if item is None:
+            item = Item(f"#{len(items)}", name=undo.name, state=undo.state, started=True, has_id=False)
+            items[item.id] = item
+        item.parent = task_id
+        item.group = ""
+        item.after = ""
+        item.call_number = number
+        item.undo_of = undo.step
+        item.note = undo.note

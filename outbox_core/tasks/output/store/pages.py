@@ -10,7 +10,7 @@ import pymongo
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, split_key
-from outbox_core.common.payload import stored_ids, stored_text, stored_time
+from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
 from outbox_core.engine.keys.unique import receipt_key
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
@@ -24,10 +24,9 @@ from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import RESULTS, tasks_filter
 from outbox_core.engine.workflows.places import Place, stored_place
-from outbox_core.engine.workflows.store.chords_codec import CHORDS
+from outbox_core.engine.workflows.store.chords_mongo import CHORDS
 from outbox_core.errors import UnstorableRowError
-from outbox_core.tasks.output.model import End, Plan, Position, Progress, progress_of
-from outbox_core.tasks.output.store.codec import OUTPUT, decode_page, page_document, page_id, position_of
+from outbox_core.tasks.output.model import End, Entry, Page, Plan, Position, Progress, progress_of
 from outbox_core.tasks.output.streams import owner_of
 from outbox_core.tasks.sql.merged import read_receipts
 from outbox_core.tasks.store.ended import SCAN_S
@@ -41,7 +40,6 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.store.store import Store
     from outbox_core.errors import OutboxError
-    from outbox_core.tasks.output.model import Page
 
 CHECK_GAP = timedelta(hours=1)
 """The time after which the sweep looks at a new page, and again at a stream whose call has not ended."""
@@ -59,6 +57,8 @@ _CALLER_FIELDS = {
 }
 _PLAN_FIELDS = ("tenant_id", "related", "place", "queue")
 _CHORD_FIELDS = ("chord_id", "succeeded", "failed", "round", "ended_round")
+
+OUTPUT = "task_output"
 
 
 class MongoOutputReads:
@@ -246,3 +246,40 @@ def _between(key: str, above: int, below: int) -> dict[str, Any]:
 def _unexpired(now: datetime) -> dict[str, Any]:
     """MongoDB deletes an expired task up to a minute late."""
     return {"expires_at": {"$not": {"$lte": now}}}
+
+
+def page_id(start: Position) -> str:
+    """Return the id of a page. A stream's ids sort in the order of their offsets."""
+    return join_key(start.key, f"{start.offset:010d}")
+
+
+def position_of(stored_id: object) -> Position:
+    """Return where the page with this id starts. A damaged id belongs to no call."""
+    *key, offset = split_key(str(stored_id))
+    return Position(join_key(*key), int(offset) if offset.isdecimal() else 0)
+
+
+def page_document(page: Page, check_at: datetime) -> dict[str, Any]:
+    """Build the document of a page, which the sweep looks at from `check_at` on."""
+    return {
+        "_id": page_id(page.start),
+        "tenant_id": split_key(page.start.key)[0],
+        "task_id": page.task_id,
+        "writer": page.writer,
+        "next": page.end.offset,
+        "size": page.end.size,
+        "items": [[entry.data.decode(), entry.step, entry.part, entry.is_first] for entry in page.entries],
+        "parts": sorted({entry.part for entry in page.entries}),
+        "check_at": check_at,
+    }
+
+
+def decode_page(document: Mapping[str, Any]) -> Page:
+    """Decode a page. A damaged one has no entries, so that it does not fail the read for other streams."""
+    start = position_of(document["_id"])
+    end = End(max(stored_count(document, "next"), start.offset + 1), stored_count(document, "size"))
+    try:
+        entries = [Entry(text.encode(), *others) for text, *others in document["items"]]
+    except (KeyError, TypeError, ValueError, AttributeError):
+        entries = []
+    return Page(start, end, stored_text(document, "task_id"), stored_text(document, "writer"), entries)

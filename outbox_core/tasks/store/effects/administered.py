@@ -8,8 +8,7 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.tasks.parameters import KnownParameters
 from outbox_core.tasks.store.effects.changes import Changes
-from outbox_core.tasks.store.effects.listing import Listing
-from outbox_core.tasks.store.effects.operations import Operations
+from outbox_core.tasks.store.effects.reading import Listing, Operations
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

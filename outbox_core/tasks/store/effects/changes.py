@@ -37,8 +37,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import insert_all
 from outbox_core.engine.mongo.transactions import session_of
-from outbox_core.engine.store.audit import audited, write_audits
-from outbox_core.engine.store.audit_codec import audit_document
+from outbox_core.engine.store.audit import audit_document, audited, write_audits
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
 from outbox_core.engine.store.relatives import stop_marks

@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core import Limit
 from outbox_core.engine.limits.charges import Charge, Key
-from outbox_core.engine.limits.claiming import admission, candidates, key_turns
+from outbox_core.engine.limits.claiming import admission, candidates
 from outbox_core.engine.limits.claiming.admission import Admission
 from outbox_core.engine.model.effect import NewTask
 from tests.engine.limits.keyed import Keyed, by_key
@@ -29,7 +29,7 @@ def small_searches(monkeypatch):
     monkeypatch.setattr(admission, "SPARES", 2)
     monkeypatch.setattr(candidates, "_SEARCHED", SEARCHED)
     monkeypatch.setattr(candidates, "_SEARCHED_IN_BULK", SEARCHED)
-    monkeypatch.setattr(key_turns, "_SKIMMED_LIMITERS", SKIMMED)
+    monkeypatch.setattr(candidates, "_SKIMMED_LIMITERS", SKIMMED)
 
 
 class Crowd(Keyed):
@@ -121,7 +121,7 @@ def test_a_skim_passes_no_key_with_room(harness):
 
 @pytest.mark.long
 def test_a_skim_keeps_only_the_calls_that_all_their_keys_allow(harness, monkeypatch):
-    monkeypatch.setattr(key_turns, "_SKIMMED_LIMITERS", 2 * SKIMMED)
+    monkeypatch.setattr(candidates, "_SKIMMED_LIMITERS", 2 * SKIMMED)
     hosts = Limit("hosts", concurrency=1, per_key=True)
     crowd = Crowd(harness, by_key(hosts))
     for user in without(FREE):
