@@ -11,7 +11,7 @@ from celery import chord
 from outbox_core import Match
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.acceptance import features, writers
-from tests.stores.postgres.deployment import postgres_server
+from tests.observers.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
 from tests.webhook.receiver import SECRET, Receiver

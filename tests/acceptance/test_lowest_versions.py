@@ -57,6 +57,6 @@ def test_tasks_run_on_the_newest_python(tmp_path):
     run(newest, "-m", "venv", tmp_path)
     run(python, "-m", "pip", "install", "--quiet", "-e", f"{ROOT}[embedded,postgres,otel,dev]")
     files = [f"tests/tasks/test_{name}.py" for name in ("installing", "behaviour", "differences")]
-    files += ["tests/tasks/steps/test_api.py", "tests/tasks/sending/test_calls.py"]
+    files += ["tests/workflows/test_api.py", "tests/tasks/sending/test_calls.py"]
     files += ["tests/acceptance/test_end_to_end.py", "tests/tasks/sql/test_hosting.py"]
     run(python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-m", "not long", *files)

@@ -32,7 +32,7 @@ from tests.chaos.workflows import Workflows
 from tests.chaos.world import POOL, PRODUCER, World, now
 from tests.cluster.proxy import ProxyThread
 from tests.cluster.replica_set import ReplicaSet
-from tests.stores.postgres.deployment import postgres_server
+from tests.observers.postgres.deployment import postgres_server
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.checks.installed import doctors_checks, installed
-from tests.stores.postgres.deployment import Deployment, postgres_server
+from tests.observers.postgres.deployment import Deployment, postgres_server
 
 PROJECTS = "CREATE TABLE projects (id text PRIMARY KEY); ALTER TABLE tasks ADD project text REFERENCES projects"
 SECURED = "ALTER TABLE tasks ENABLE ROW LEVEL SECURITY"

@@ -9,7 +9,7 @@ from outbox_core import Outbox
 from outbox_core.engine.mongo import sessions
 from outbox_core.operations.health.store.deployment import ensure_roles
 from outbox_core.settings import Settings
-from tests.stores.mongo.conftest import admin  # noqa: F401 - pytest uses it
+from tests.stores.conftest import admin  # noqa: F401 - pytest uses it
 
 pytestmark = pytest.mark.long
 

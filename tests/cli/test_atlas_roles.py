@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from outbox_core.cli import outbox as cli
 from outbox_core.operations.health.store import deployment as admin
-from tests.stores.mongo.faults import failing
+from tests.stores.faults import failing
 
 ATLAS_ACTIONS = {
     "FIND": "find",

@@ -22,7 +22,7 @@ from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.audited import EVENTS, lived_before
 from tests.simulation.play import append, drain_whole
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable

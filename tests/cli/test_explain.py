@@ -28,7 +28,7 @@ from outbox_core.operations.explain.model import (
 )
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.harness.examples import new_effect
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

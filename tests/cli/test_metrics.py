@@ -33,7 +33,7 @@ from tests.cli.scraping import Looking, Samples, samples_of
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, drain_whole, run_whole
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
-from tests.stores.mongo.authenticated import AuthenticatedMongo
+from tests.stores.authenticated import AuthenticatedMongo
 from tests.tasks.deployment import free_ports
 
 REFUSED = {

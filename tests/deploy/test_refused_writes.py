@@ -22,7 +22,7 @@ from tests.cluster.replica_set import ReplicaSet
 from tests.flower.pages import BASIC, serving
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.workers import report
-from tests.stores.mongo.authenticated import AuthenticatedMongo
+from tests.stores.authenticated import AuthenticatedMongo
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O04")]

@@ -19,7 +19,7 @@ from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.deploy.mongo_servers import cluster
 from tests.deploy.site import HOSTED, add_fetch
 from tests.deploy.tagged_runs import TaggedRuns
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.promise("O16")]

@@ -13,7 +13,7 @@ from psycopg.conninfo import conninfo_to_dict
 from pymongo import MongoClient
 
 from tests.acceptance.stack import ROOT
-from tests.stores.postgres.deployment import postgres_server
+from tests.observers.postgres.deployment import postgres_server
 
 EXAMPLE = ROOT / "examples/django_shop"
 PROJECT = Path(__file__).with_name("project")

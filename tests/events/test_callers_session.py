@@ -27,7 +27,7 @@ from tests.harness.base import ACME
 from tests.harness.examples import new_event
 from tests.harness.faults import with_calls
 from tests.simulation.play import append, cursor_of, drain, drain_whole
-from tests.stores.mongo.faults import failing
+from tests.stores.faults import failing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -11,7 +11,7 @@ from outbox_core.events.append import new_event
 from outbox_core.events.staged_events import staging_calls
 from outbox_core.events.store.staged import MongoStagedEvents
 from outbox_core.wiring import ProcessResources
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 DONE = {"state": "done", "outcome": "delivered"}
 FAILED = {"state": "failed", "error_class": "OSError", "error_at": "a.py:1"}

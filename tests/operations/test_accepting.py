@@ -7,7 +7,7 @@ import pytest
 from outbox_core import InvalidInputError, StrictModeError
 from outbox_core.engine.model.workers import WorkerReport
 from tests.operations.rows import ids
-from tests.tasks.steps.releases import OPERATOR, Service
+from tests.workflows.releases import OPERATOR, Service
 
 pytestmark = [pytest.mark.promise("T17"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
 YES = ("--why", "a test", "--yes")

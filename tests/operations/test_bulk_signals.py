@@ -4,7 +4,7 @@ import pytest
 
 from outbox_core import InvalidInputError
 from outbox_core.operations.tasks.signals import Signaller
-from tests.tasks.steps.releases import OPERATOR, Service
+from tests.workflows.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T17")
 

@@ -12,7 +12,7 @@ from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from tests.harness.examples import claim
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 OPERATOR = {"by": "me", "why": "test"}
 

@@ -8,7 +8,7 @@ import pytest
 from outbox_core import InvalidInputError
 from outbox_core.engine.model.workers import WorkerReport
 from tests.operations.rows import DAY, OPERATOR, ids, outbox_on, row
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 pytestmark = pytest.mark.promise("O12")
 

@@ -10,7 +10,7 @@ from outbox_core.errors import EffectNotFoundError
 from outbox_core.operations.tasks import query, reading
 from outbox_core.tasks.states import TaskState
 from tests.operations.rows import DAY, OPERATOR, ids, outbox_on, row
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 
 @pytest.fixture

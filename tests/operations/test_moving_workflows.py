@@ -10,7 +10,7 @@ from outbox_core import InvalidInputError
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.operations.health.doctor import Doctor
 from outbox_core.telemetry.metrics import ActiveAlarm
-from tests.tasks.steps.releases import OPERATOR, Service
+from tests.workflows.releases import OPERATOR, Service
 
 pytestmark = [
     pytest.mark.promise("T17"),

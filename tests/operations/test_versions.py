@@ -8,7 +8,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.operations.metrics.prometheus import exported, families
 from outbox_core.operations.tasks import versions
 from tests.operations.rows import DONE, FAILED, USER, given, ids, row
-from tests.tasks.steps.releases import OPERATOR, Service
+from tests.workflows.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T13")
 STEPS = {"steps": {"0": {"name": "charge", "kind": "run", "value": "1"}}}

@@ -16,7 +16,7 @@ from outbox_core.operations.metrics.prometheus import exported, families
 from outbox_core.operations.upkeep.ticks import dispatch_slices
 from tests.harness.workers import report
 from tests.operations.parking import WHO, crawler, mongo_crawler  # noqa: F401 - fixtures
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 # ruff: noqa: F811 - the imported fixtures
 

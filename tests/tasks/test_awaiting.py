@@ -18,7 +18,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.engine.run.event_loop import run_coroutine
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 pytestmark = pytest.mark.promise("T22")
 

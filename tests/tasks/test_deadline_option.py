@@ -16,8 +16,8 @@ from outbox_core.schema.steps import MongoSchema
 from outbox_core.tasks.sql.rows import decode_row, encode_row
 from outbox_core.worker.upkeep.sweeper import Sweeper
 from tests.tasks.deadlines import HOUR, effects, pass_deadlines, sweep
-from tests.tasks.steps.releases import OPERATOR
-from tests.tasks.undo.trips import DeclinedError, Trips, raising
+from tests.workflows.releases import OPERATOR
+from tests.workflows.undo.trips import DeclinedError, Trips, raising
 
 pytestmark = pytest.mark.promise("T33")
 

@@ -17,9 +17,9 @@ from outbox_core.tasks.sending.tags import received_tags, with_sent_tags
 from outbox_core.tasks.sql.relay import store_rows
 from outbox_core.tasks.sql.rows import SqlRow, encode_calls
 from tests.checks.named import services
-from tests.tasks.steps.releases import OPERATOR
 from tests.tasks.tagging import EIGHT, GIVEN, INHERITED, INVALID, USER, define, documents, entries
 from tests.tasks.thread_ways import in_thread
+from tests.workflows.releases import OPERATOR
 
 pytestmark = pytest.mark.promise("T36")
 

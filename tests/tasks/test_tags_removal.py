@@ -10,8 +10,8 @@ from celery import chain, chord, group
 from outbox_core.engine.store.chunks import CHUNKS
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.schema.steps import STEPS
-from tests.tasks.steps.releases import OPERATOR
 from tests.tiers import seeds
+from tests.workflows.releases import OPERATOR
 
 pytestmark = pytest.mark.promise("T36")
 

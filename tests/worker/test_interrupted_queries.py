@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from tests.stores.postgres.deployment import postgres_server
+from tests.observers.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
 from tests.worker import slow_queries

@@ -21,7 +21,7 @@ from tests.chaos.once.checks import judge
 from tests.chaos.once.deployment import OnceDeployment
 from tests.chaos.plan import make_plan
 from tests.chaos.run import Run
-from tests.stores.postgres.deployment import postgres_server
+from tests.observers.postgres.deployment import postgres_server
 
 _APP = "tests.chaos.once.application"
 _TENANTS = ("acme", "beta", "gamma")

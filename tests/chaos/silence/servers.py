@@ -8,7 +8,7 @@ import pytest
 
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
 from tests.cluster.replica_set import ReplicaSet
-from tests.stores.postgres.deployment import postgres_server
+from tests.observers.postgres.deployment import postgres_server
 from tests.tasks.deployment import Deployment
 
 BROKERS = ("redis", "rabbitmq")

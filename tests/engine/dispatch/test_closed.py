@@ -11,7 +11,7 @@ from outbox_core.engine.limits.lines import ANY_TENANT
 from outbox_core.engine.store.polling import LimitReads, Polling, _poll_stages
 from tests.engine.dispatch.helpers import SECOND
 from tests.engine.limits.sharing import Sharing
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 pytestmark = [pytest.mark.promise("F07"), pytest.mark.usefixtures("own_limits")]
 

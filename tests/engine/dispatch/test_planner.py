@@ -25,7 +25,7 @@ from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.settle.settler import Settler
 from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.tasks.sending.storing import enqueue_tasks
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 LEASE = timedelta(minutes=1)
 TASK = SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, transactional=False, run=lambda _: Delivered())

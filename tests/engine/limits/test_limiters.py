@@ -13,7 +13,7 @@ from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.operations.upkeep.ticks import dispatch_slices
 from tests.engine.world import LIMITED, World, first_letter, use_limiter
 from tests.harness.faults import Death, Fault, FaultyStore, When
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 HOUR = timedelta(hours=1)
 

@@ -20,7 +20,7 @@ from outbox_core.dev.programs import find_mongod
 from outbox_core.engine.mongo import sessions
 from outbox_core.tasks.sending.joining import django_transaction
 from tests.deploy.mongo_servers import Member
-from tests.stores.mongo.conftest import admin  # noqa: F401 - pytest uses it
+from tests.stores.conftest import admin  # noqa: F401 - pytest uses it
 from tests.tasks.deployment import free_ports
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("E02")]

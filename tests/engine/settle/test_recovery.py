@@ -11,7 +11,7 @@ from outbox_core.errors import TransientError
 from tests.engine.settle.worker import LEASE, Worker
 from tests.harness.base import ACME, OTHER
 from tests.harness.faults import When, transient_at
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 
 def rows(harness):

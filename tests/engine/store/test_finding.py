@@ -13,7 +13,7 @@ from outbox_core.engine.pauses.scopes import Unrunnable
 from outbox_core.engine.store.finding import WorkFinder
 from outbox_core.subscriptions.store.group import MongoGroup
 from tests.simulation.play import append
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable

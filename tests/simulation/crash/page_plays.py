@@ -31,7 +31,7 @@ from tests.simulation.crash.step_plays import (
     _unblock,
     app,
 )
-from tests.tasks.steps.small_pages import pages_of_two_steps
+from tests.workflows.small_pages import pages_of_two_steps
 
 HOUR = timedelta(hours=1)
 REQUEST = OperatorRequest(by="operator", why="a test", operation="same")

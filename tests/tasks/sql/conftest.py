@@ -9,7 +9,7 @@ from celery import Celery
 from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.tasks.sql.relay import Relay
-from tests.stores.postgres.deployment import postgres_server
+from tests.observers.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment, published
 from tests.tasks.flows import Flows
 from tests.tasks.sql.ledger import Ledger

@@ -14,7 +14,7 @@ from outbox_core.dev.servers import port_is_open
 from outbox_core.observers.observers import Observer
 from outbox_core.postgres.database import Database
 from outbox_core.postgres.schema import CALLS_MIGRATIONS
-from tests.stores.postgres.deployment import GRANTS
+from tests.observers.postgres.deployment import GRANTS
 from tests.tasks.deployment import free_ports
 from tests.tasks.sql.site import site  # noqa: F401 - pytest uses it
 from tests.waiting import wait_until

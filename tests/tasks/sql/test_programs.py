@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.tasks.sql.workers import WorkerDriver, Workers
-from tests.tasks.steps.interpreter import register_with_files
-from tests.tasks.steps.oracle import violations
-from tests.tasks.steps.programs import generate, with_retry_steps
 from tests.tiers import SEED
+from tests.workflows.interpreter import register_with_files
+from tests.workflows.oracle import violations
+from tests.workflows.programs import generate, with_retry_steps
 
 pytestmark = [pytest.mark.soak, pytest.mark.promise("T15", "T16", "T17", "T18")]
 
@@ -20,7 +20,7 @@ def test_programs_keep_the_rules_on_workers(deploy, server):
     shop.app.outbox.require_postgres_schema()
     register_with_files(shop.app, shop.folder)
     with (shop.folder / "tasks.py").open("a") as module:
-        module.write("from tests.tasks.steps.interpreter import register_with_files\n")
+        module.write("from tests.workflows.interpreter import register_with_files\n")
         module.write(f"register_with_files(app, {str(shop.folder)!r})\n")
     workers = Workers(shop)
 

@@ -12,11 +12,11 @@ import pytest
 from tests.acceptance.last_release import extract_release
 from tests.acceptance.stack import ROOT
 from tests.tasks.sql.workers import WorkerDriver, Workers
-from tests.tasks.steps.interpreter import register_with_files
-from tests.tasks.steps.oracle import violations
-from tests.tasks.steps.programs import generate, with_retry_steps
 from tests.tiers import seeds
 from tests.waiting import wait_until
+from tests.workflows.interpreter import register_with_files
+from tests.workflows.oracle import violations
+from tests.workflows.programs import generate, with_retry_steps
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O08", "T16", "T17")]
 
@@ -26,7 +26,7 @@ MODULE = """
 from functools import partialmethod
 from celery import Celery
 from outbox_core import DurableTask, install
-from tests.tasks.steps.interpreter import Run, register_with_files
+from tests.workflows.interpreter import Run, register_with_files
 
 Run.note = partialmethod(Run.note, release={name!r})
 app = Celery("shop", broker={broker!r}, backend={broker!r}, task_cls=DurableTask)

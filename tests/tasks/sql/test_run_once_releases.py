@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core.cli import outbox as commands
-from tests.tasks.steps.releases import Service
+from tests.workflows.releases import Service
 
 pytestmark = pytest.mark.promise("T04")
 

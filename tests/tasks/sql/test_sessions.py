@@ -22,7 +22,7 @@ from outbox_core.errors import (
     InvalidInputError,
     TransientError,
 )
-from tests.stores.postgres.deployment import postgres_server
+from tests.observers.postgres.deployment import postgres_server
 from tests.tasks.sql.sessions import sender, stored
 
 KINDS = ["psycopg", "psycopg2", "session+psycopg", "session+psycopg2", "scoped+psycopg", "connection+psycopg2"]

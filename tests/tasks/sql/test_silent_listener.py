@@ -7,8 +7,8 @@ import pytest
 
 from outbox_core.common.limits import Limits
 from tests.deploy.relay import Relay
-from tests.stores.postgres.deployment import Deployment
-from tests.stores.postgres.observing import LISTENERS, consumer
+from tests.observers.postgres.deployment import Deployment
+from tests.observers.postgres.observing import LISTENERS, consumer
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long

@@ -9,9 +9,9 @@ from datetime import UTC, datetime, timedelta
 
 import psycopg
 
-from tests.tasks.steps.driver import Driver
-from tests.tasks.steps.interpreter import FileLedger
 from tests.waiting import wait_until
+from tests.workflows.driver import Driver
+from tests.workflows.interpreter import FileLedger
 
 
 class Workers:

@@ -6,7 +6,7 @@ import pytest
 
 from outbox_core.errors import ContentionError
 from outbox_core.events.transaction import OutboxTransaction
-from tests.stores.mongo.profiling import profiled
+from tests.stores.profiling import profiled
 from tests.tasks.flows import Flows
 
 pytestmark = pytest.mark.promise("T14")

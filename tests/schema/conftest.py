@@ -1,0 +1,1 @@
+from tests.stores.conftest import admin  # noqa: F401 - a fixture

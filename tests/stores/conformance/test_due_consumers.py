@@ -1,3 +1,0 @@
-"""The contract of `MongoMaintenance` for due consumers, on both stores."""
-
-from tests.stores.conformance.due_consumers_contract import *  # noqa: F403 - tests that PostgreSQL runs too
