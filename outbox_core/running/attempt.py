@@ -517,7 +517,7 @@ class Attempt:
         return self._steps.send_once(call)
 
     def is_pausing(self) -> bool:
-        """See `is_pausing` in `steps/sending.py`."""
+        """See `is_pausing` in `workflows/sending.py`."""
         return self._steps.log is not None and not self._state.body_ended and is_pausing(self._steps.log)
 
     def call_retrying(self, function: Callable[[], object]) -> object:

@@ -1,4 +1,4 @@
-"""`step.reply`: a step whose value is the answer to a signal. `asking.py` reads it."""
+"""`step.reply`: a step whose value is the answer to a signal. `tasks/signals/asking.py` reads it."""
 
 from __future__ import annotations
 

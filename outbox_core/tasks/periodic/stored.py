@@ -1,7 +1,7 @@
 """A task's schedule as it is stored, and when it occurs.
 
 These documents share the collection of the events' schedules. Their `tenant_id` and `check_at` hide them from the
-code that reads those, also in earlier releases.
+code that reads those.
 """
 
 from __future__ import annotations

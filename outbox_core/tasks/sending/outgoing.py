@@ -1,4 +1,4 @@
-"""Give the running task a say in each call, event and signal that it makes; see `sent.py`."""
+"""Give the running task a say in each call, event and signal that it makes; see `workflows/sent.py`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Encode the values of steps, so that a later run sees what the first one saw.
 
-`to_plain` splits a value into plain data and the types that this loses, and `from_plain` joins the two again. Undos,
-operators and release 0.8.0 read only the plain data. The types are stored beside it, as a dict from each type's name to
-the paths at which it occurs, such as `{"tuple": ["['size']"]}`.
+`to_plain` splits a value into plain data and the types that this loses, and `from_plain` joins the two again. Undos
+and operators read only the plain data. The types are stored beside it, as a dict from each type's name to the
+paths at which it occurs, such as `{"tuple": ["['size']"]}`.
 """
 
 from __future__ import annotations
