@@ -11,7 +11,7 @@ OUTBOX_EFFECT_LEASE are in `common/limits.py`. In a Celery worker, `worker/celer
 
 The engine has four floors. A file may import from its own floor and from those below it, and its innermost folder says
 which floor it is on. `make lint` checks that, and `tests/architecture/structure.py` lists the four exceptions. Every
-floor may also import `common/`, `errors.py`, `settings.py` and `telemetry/`.
+floor may also import `common/`, `errors.py` and `settings.py`.
 
 - Dispatch, at the top: `dispatch/`.
 - Work: `run/`, `settle/`, `limits/claiming/`, and the files beside this one.

@@ -9,7 +9,7 @@ from tests.tasks.conftest import app, cli, deploy, echo, flows, kit, later, time
 
 
 @pytest.fixture
-def shop(flows, mongo_server, database_name):
+def shop(flows, mongo_server, database_name):  # noqa: F811
     """`shop.run` awaits `flow(self, client)` in a task. `shop.write` is a body that inserts a row and calls a task."""
     name = f"{database_name}_shop"
     bodies = []
