@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 from urllib.parse import urlsplit
 
 import outbox_core
@@ -75,7 +75,7 @@ class Service:
 
 
 class Stack:
-    """A development stack. Call `start`, `tend` periodically, and `stop`.
+    """A development stack. Use it as a context manager, or call `start`, `tend` periodically, and `stop`.
 
     After `start`, `environment` holds the variables needed to connect to it.
     """
@@ -118,6 +118,13 @@ class Stack:
         self._programs: list[Program] = []
         self._crashes: dict[str, _Crashes] = {}
         self._flower_port = 0
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.stop()
 
     @property
     def client_environment(self) -> Mapping[str, str]:

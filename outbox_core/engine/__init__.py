@@ -10,7 +10,7 @@ function that subscribes, and the field `bot_id` has the name of a task or of a 
 OUTBOX_EFFECT_LEASE are in `common/limits.py`. In a Celery worker, `worker/celery/feeder.py` implements the `Pool`.
 
 The engine has four floors. A file may import from its own floor and from those below it, and its innermost folder says
-which floor it is on. `make lint` checks that, and `tests/architecture/structure.py` lists the four exceptions. Every
+which floor it is on. `make lint` checks that, and `tests/architecture/structure.py` lists the three exceptions. Every
 floor may also import `common/`, `errors.py` and `settings.py`.
 
 - Dispatch, at the top: `dispatch/`.

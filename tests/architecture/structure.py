@@ -36,7 +36,6 @@ UPWARD_IMPORTS = {
     ("mongo.transactions", "run.replaying"),
     ("mongo.write_checks", "run.batch_writes"),
     ("mongo.write_checks", "run.replaying"),
-    ("mongo.write_checks", "run.running"),
 }
 """These read the context variables of the running task."""
 PYTHONS_OWN = {"_replace", "_asdict", "_fields", "_exit", "_bootstrap", "_current_frames"}

@@ -292,4 +292,4 @@ def test_only_the_steps_make_collections_and_indexes() -> None:
         for node in ast.walk(ast.parse(path.read_text("utf-8")))
         if isinstance(node, ast.Attribute) and node.attr in makes
     }
-    assert makers == {"schema/changes.py"}
+    assert makers == {"schema/changes.py", "engine/mongo/joining.py"}  # The second passes on an application's calls.
