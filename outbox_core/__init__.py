@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from outbox_core.errors import ContentionError as ContentionError
     from outbox_core.errors import DefinitiveError as DefinitiveError
     from outbox_core.errors import EffectNotFoundError as EffectNotFoundError
+    from outbox_core.errors import InboxFullError as InboxFullError
     from outbox_core.errors import InvalidInputError as InvalidInputError
     from outbox_core.errors import LimitNotFoundError as LimitNotFoundError
     from outbox_core.errors import NoReplyYetError as NoReplyYetError
@@ -109,7 +110,7 @@ _EXPORTS = {
     "engine.telemetry.context": "log_context",
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
-    "AskRefusedError CallEndedError NoReplyYetError "
+    "AskRefusedError CallEndedError InboxFullError NoReplyYetError "
     "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "
     "OutboxWarning RetryLaterExceededError StrictModeError UnclearCommitError",
     "events.append": "Appended",

@@ -174,6 +174,10 @@ class CallEndedError(InvalidInputError):
     """Whether it had accepted the signal of `ask`."""
 
 
+class InboxFullError(InvalidInputError):
+    """The task has 100,000 unread signals or 256 MiB of them, and must read some first."""
+
+
 class NoReplyYetError(OutboxError):
     """No reply came before the timeout of `ask`. Ask again with its `signal_id`."""
 

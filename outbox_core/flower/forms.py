@@ -91,7 +91,8 @@ class FormPage(Page):
     def _claim(self, submission_id: str) -> bool:
         """Return whether this is the first submission, also to another Flower or before a restart."""
         token = secrets.token_hex(8)
-        return self.outbox.store.part(MongoResults).swap(f"outbox-form-{submission_id}", "", token, DONE_TTL) == token
+        key = f"outbox-form-{submission_id}"
+        return self.outbox.store.part(MongoResults).swap({key: ""}, token, DONE_TTL)[key] == token
 
     def _outcome(self, job: ActionRun, request: OperatorRequest, began_at: datetime | None) -> str:
         """Wait for MongoDB, and say what the action has changed. Each change commits with its audit record."""

@@ -199,6 +199,8 @@ def _entry(entry: object, secrets: list[str], *, hidden: bool) -> object:
     shown = dict(entry)
     if "value" in entry:
         shown["value"] = _HIDDEN if hidden else without_values(_value(entry), secrets)
+    if "call" in entry:
+        shown["call"] = _HIDDEN
     if "taken" in entry:
         shown["taken"] = _entry(entry["taken"], secrets, hidden=hidden)
     if "error" in entry:

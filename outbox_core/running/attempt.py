@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import threading
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
@@ -23,10 +24,12 @@ from celery.exceptions import (
     WorkerLostError,
 )
 
+from outbox_core.common.system import retry_transient
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.model.cancellation import StopCheck
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import (
+    RAISED,
     Delivered,
     Dropped,
     DropReason,
@@ -84,6 +87,8 @@ if TYPE_CHECKING:
 
 REVOKED = Dropped(DropReason.REVOKED)
 """The outcome of a run that has returned after `is_cancelled` told it of its revocation."""
+
+_OWN_ENDS = (DropReason.IGNORED, RAISED)
 
 _logger = logging.getLogger("outbox.run")
 
@@ -222,7 +227,16 @@ class Attempt:
         if not committed:
             self._follow_ons.keep_chord_results(outcome)
             self._prepare_follow_ons()
+            if self._steps.log is not None and self.run.call.unique_key:
+                self._pass_signals_on(self._steps.log, outcome)
         return self._with_result(outcome)
+
+    def _pass_signals_on(self, log: StepLog, outcome: Outcome) -> None:
+        """If the outcome ends an entity's call, close its inbox, and store its unread signals with the outcome."""
+        has_ended = isinstance(outcome, Delivered) or (isinstance(outcome, Dropped) and outcome.reason in _OWN_ENDS)
+        if has_ended and not self._state.is_replacing:
+            close = partial(self.run.store.effects.close_for_outcome, self.run.claim, log.table.workflow.signals)
+            self.run.follow_ons += retry_transient(self.run.runtime.clock, math.inf, close, retry_denied=True)
 
     def _prepare_follow_ons(self) -> None:
         self._follow_ons.divide()

@@ -5,8 +5,8 @@ Operators see them in listings under these names:
 - `outbox.chord_check` finds that all members have ended, and `outbox.chord_end` calls the body or its error links.
 - `outbox.fail_canvas` fails the rest of a canvas whose follow-on task has the id of a stored task.
 - `outbox.publish` publishes an ordinary task after a commit, or one that the broker did not take.
-- `outbox.signal` delivers a signal that was sent in a transaction, and `outbox.signal_entity` one that was sent to a
-  signature and has to wait.
+- `outbox.signal` holds a signal that was sent in a transaction or waits for room, and `outbox.signal_entity` one that
+  was sent to a signature.
 - `outbox.revoke` revokes the tasks that a revoked or cancelled one was waiting for.
 - `outbox.end_canvas` stores results for the tasks after a stopped one, and calls a deadline's error links.
 - `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task, and
@@ -26,8 +26,7 @@ from __future__ import annotations
 
 import json
 from contextlib import contextmanager, suppress
-from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import timedelta
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
@@ -45,7 +44,6 @@ from outbox_core.common.redaction import hidden_values
 from outbox_core.common.tags import only_tags
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.keys.staged import RELAY
-from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.chunks import Chunk, is_large, unpacked
 from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.effect import (
@@ -88,10 +86,10 @@ from outbox_core.engine.workflows.ending import (
     WRITE_RESULT,
     storing_revoked,
 )
-from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY, Signal
+from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY
 from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.engine.workflows.store.unread import report_unread_signals
-from outbox_core.errors import CallEndedError, DefinitiveError, EffectNotFoundError, RetryLater, TransientError
+from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import CALLERS_TAGS
 from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
@@ -101,12 +99,10 @@ from outbox_core.tasks.canvas.plans import listed
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.shortening import shorter_body
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, task_of, walk
-from outbox_core.tasks.canvas.unreached import still_to_come
 from outbox_core.tasks.claimed import UNKNOWN
 from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.display import parameters_of
 from outbox_core.tasks.headers import context_headers
-from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.internals import add_attributes, on_finalize, publisher
 from outbox_core.tasks.no_broker import has_no_broker, ordinary_call_error
 from outbox_core.tasks.own_tasks import own_class
@@ -121,10 +117,9 @@ from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.sending.tags import holds_tags
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.shared_ids import writing_tenant
-from outbox_core.tasks.signals.delivering import InboxFullError, deliver_signal, send_to_entity
-from outbox_core.tasks.sql.merged import COPY_RESULT, followed
+from outbox_core.tasks.sql.merged import COPY_RESULT
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
-from outbox_core.tasks.sql.rows import STORE_CHUNK, decode_calls
+from outbox_core.tasks.sql.rows import STORE_CHUNK
 from outbox_core.tasks.task import DurableTask, is_durable, mapped_task, outbox_of
 from outbox_core.tasks.waits import NotTakenError
 from outbox_core.workflows.api import StepAttribute
@@ -140,9 +135,7 @@ if TYPE_CHECKING:
 
 _PUBLISH_ERRORS = (OperationalError, OSError, TransientError)
 _FIRST_CHECK_S = 0.1
-_FULL_INBOX_RETRIES = 30
 _LONGEST_CHECK_S = 10.0
-_LONGEST_SIGNAL_GAP_S = 300.0
 _LASTING_FAILURE = timedelta(minutes=1)
 
 
@@ -183,8 +176,8 @@ def register_builtins(app: Any) -> None:
     app.task(name=PUBLISH, autoretry_for=_PUBLISH_ERRORS, retry_backoff_max=10, **quiet)(_publish)
     app.task(name=FAIL_CANVAS, serializer="json", **quiet, **brief)(_fail_canvas)
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet, **brief)(_store_result)
-    app.task(name=DELIVER, autoretry_for=(TransientError,), **plain, **brief)(_deliver)
-    app.task(name=SIGNAL_ENTITY, autoretry_for=(TransientError,), **plain, **brief)(_signal_entity)
+    app.task(name=DELIVER, autoretry_for=(TransientError,), **plain, **brief)(_move_signals)
+    app.task(name=SIGNAL_ENTITY, autoretry_for=(TransientError,), **plain, **brief)(_move_signals)
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
     app.task(name=UNDO, autoretry_for=(TransientError,), retry_backoff_max=10, **plain)(_undo)
     app.task(name=END_CANVAS, autoretry_for=(TransientError,), **plain)(_end_canvas)
@@ -485,48 +478,11 @@ def _forget_results(self: _OwnTask, backend: str, *task_ids: str) -> None:
     self.app.outbox.tasks.forget_results(backend, task_ids)
 
 
-def _delivered_by(run: ClaimedTask, signal_id: str, name: str, value: str) -> Signal:
-    headers = read_message(run.call.message)
-    sent_at = datetime.fromisoformat(headers["sent_at"]) if headers.get("sent_at") else run.effect.created_at
-    return Signal(signal_id, name, value, sent_at, bool(headers.get("is_question")))
+def _move_signals(self: _OwnTask, *_args: Any) -> None:
+    """Pass waiting signals to their task or entity."""
+    from outbox_core.running.moving_signals import move_signals  # noqa: PLC0415 - a sender does not need it
 
-
-def _deliver(self: _OwnTask, task_id: str, signal_id: str, name: str, value: str) -> None:
-    """Pass a signal to its task, once the signal's transaction has committed and the task has been called."""
-    from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
-
-    run = self.attempt.run
-    signal = _delivered_by(run, signal_id, name, value)
-    store = self.app.outbox.store
-    is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)
-    if not is_delivered and (merged := followed(store.part(MongoResults), task_id, run.effect.tenant_id)):
-        is_delivered = deliver_signal(run.store, run.runtime.checks, merged.task_id, signal)
-    elif not is_delivered:
-        if run.store.effects.recipient(task_id) is None and still_to_come(store, [task_id]):
-            waited_s = (run.now() - run.effect.created_at).total_seconds()
-            raise self.retry(countdown=min(max(waited_s / 10, 1.0), _LONGEST_SIGNAL_GAP_S))
-        is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)  # It may just have been called.
-    if not is_delivered:  # The delivery fails, so that an operator sees the signal.
-        raise EffectNotFoundError(f"there is no task {task_id} to take the signal {signal.name!r}")
-    run.announce(str(run.effect.queue))
-
-
-def _signal_entity(self: _OwnTask, _task_name: str, signal_id: str, name: str, hidden: list[Any]) -> None:
-    """Pass a signal to an entity, once the signal's transaction has committed and an ending call has ended."""
-    run = self.attempt.run
-    value, calls = hidden
-    waited = run.now() - run.effect.created_at
-    call = replace(decode_calls(calls, waited)[0], task_id=new_task_id(self.app), relayed=False)
-    signal = _delivered_by(run, signal_id, name, json.dumps(value, ensure_ascii=False))
-    try:
-        send_to_entity(self.app.outbox.store, run.runtime, call, signal, may_repeat=True, is_late=True)
-    except CallEndedError as error:
-        countdown = min(_FIRST_CHECK_S + waited.total_seconds() / 10, _LONGEST_CHECK_S)
-        raise self.retry(countdown=countdown, exc=error) from None
-    except InboxFullError as error:
-        if self.request.retries >= _FULL_INBOX_RETRIES:  # The call may be waiting for a signal behind this one.
-            raise
-        raise self.retry(countdown=1, exc=error) from None
+    move_signals(self)
 
 
 def _revoke_children(self: _OwnTask, *ids: str) -> None:

@@ -165,12 +165,14 @@ class StepTable:
                 if signal.name in names and not (deadline and signal.at and signal.at > deadline):
                     del self._unread[position]
                     moves = step.kind is StepKind.RECEIVE or not self._has_room_for(signal)
-                    return replaced(step, signal=position, taken=signal if moves else None, at=self._now())
+                    return replaced(
+                        step, signal=position, taken=replaced(signal, call="") if moves else None, at=self._now()
+                    )
         return None
 
     def _has_room_for(self, signal: Signal) -> bool:
         staying = (step.signal for step in self.in_document.values() if step.signal is not None and not step.taken)
-        sizes = [len(signal.value), *(len(self.workflow.signals[position].value) for position in staying)]
+        sizes = [signal.size, *(self.workflow.signals[position].size for position in staying)]
         return len(sizes) <= MAX_SIGNALS and sum(sizes) <= MAX_SIGNAL_BYTES
 
     @property

@@ -20,6 +20,7 @@ from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import check_call, task_ids
 from outbox_core.engine.workflows.store.pages import with_paged_steps, with_pages
 from outbox_core.engine.workflows.store.undos import Undoing, is_undone_if_cancelled
+from outbox_core.engine.workflows.store.unread import leave_signals, report_unread_signals
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.canvas.signatures import WITHIN_KEYS
@@ -61,6 +62,8 @@ def call_undos(self: Any, task_id: str) -> None:
             _check_again(self, run, task)
     else:
         if not (run.call.workflow and run.call.workflow.steps):
+            if read.workflow.received:  # The entity's next call cannot start before this one has ended.
+                leave_signals(run.store.effects, [task.effect_id])
             _await_called_tasks(self, run, task)
         _call_all(self, run, task, read.workflow)
     run.follow_ons += [check_call(run.entropy, task.tenant_id, run.effect.queue, part) for part in task.undo_reports]
@@ -134,6 +137,7 @@ def have_calls_ended(run: ClaimedTask, task: StoredEffect) -> bool:
         if failed := [one.task_id for one in called if _may_be_retried(one)]:
             for call in retry_transaction(run.store, run.runtime, partial(_undo_failed, run, failed)):
                 run.announce(call.queue)
+            report_unread_signals(run.store, failed)
             called = [one for one in effects.relatives(task_ids) if one.members]
         have_ended &= not any(_may_still_work(one) or _may_be_retried(one) for one in called)
         undos = _own_undos(run, called)

@@ -8,12 +8,13 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from outbox_core.common.limits import as_duration
+from outbox_core.engine.workflows.signal_lines import line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import StepTimeoutError
-from outbox_core.tasks.signals.delivering import entity_key, undelivered_signals
 from outbox_core.tasks.signals.model import Signal
 from outbox_core.workflows.eager import EagerLog
 
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 FOREVER = timedelta(days=36_500)
 _DELIVERY_CHECK = timedelta(seconds=1)
+_SEARCHED = 20
+"""How many of the first waiting signals with its names a wait checks for one that was sent in time."""
 
 
 def sleep(log: StepLog | EagerLog, step: StoredStep, duration: Duration | datetime) -> None:
@@ -93,7 +96,11 @@ def _await_signal(
         return replace(step, until=min(step.until or now, now))
     if step.until is None or step.until > now:
         _suspend(log, step, names, step.until or now + FOREVER)
-    if _may_have_unseen_signal(log, now - step.until):
+    # Closing would turn the waiting signals of other names into failed calls, so it lets them into the window first.
+    is_closing = takes_late and step.kind is StepKind.RECEIVE and not log.table.workflow.has_line
+    if _may_have_unseen_signal(
+        log, now - step.until, () if is_closing else names, step.until if has_deadline else None
+    ):
         _suspend(log, step, names, now + _DELIVERY_CHECK)
     return step
 
@@ -103,6 +110,9 @@ def _suspend(log: StepLog, step: StoredStep, names: tuple[str, ...], until: date
     step = replace(step, signal_names=names if step.kind is StepKind.RECEIVE else ())
     if stored is None or stored.signal_names != step.signal_names:
         _begin(log, step)
+    if lines := log.table.workflow.waiting_lines:
+        log.writer.flush()
+        log.writer.patiently(partial(log.run.store.effects.wake_holders, lines))
     log.suspend(step, until)
 
 
@@ -115,16 +125,20 @@ def _begin(log: StepLog | EagerLog, step: StoredStep) -> StoredStep:
     return log.writer.record(step)
 
 
-def _may_have_unseen_signal(log: StepLog, overdue: timedelta) -> bool:
+def _may_have_unseen_signal(
+    log: StepLog, overdue: timedelta, names: tuple[str, ...], deadline: datetime | None
+) -> bool:
     """Look for a signal that may have been in time, in the order in which one passes through these places."""
     store = log.run.store
     task_id = log.run.effect.task_id
     key = log.run.call.unique_key
-    of_entity = [entity_key(key).name] if key else []
     if log.task.app.outbox._has_unrelayed_signal(log.run.effect, key, overdue):  # noqa: SLF001 - not for applications
         return True
-    if log.writer.patiently(lambda: undelivered_signals(store, task_id, *of_entity)):
-        return True
+    lines = [line_of_task(task_id), *([line_of_entity(key)] if key else ())]
+    for line in dict.fromkeys([*lines, *log.table.workflow.waiting_lines]):
+        waiting, _has_more = log.writer.patiently(partial(store.effects.waiting_signals, line, _SEARCHED, names))
+        if any(not (deadline and one.signal.at and one.signal.at > deadline) for one in waiting):
+            return True
     current = log.writer.patiently(lambda: store.effects.recipient(task_id))
     return current is not None and current.received != log.table.workflow.received
 

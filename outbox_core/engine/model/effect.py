@@ -533,13 +533,15 @@ class NewTask:
     charges: Charges = ()
     """Its keys and costs under its task's limits."""
     kept_position: int = 0
-    """The position in that key of the task that it stands in for, or 0 for a new position."""
+    """The position in that key of the task that it stands in for, 0 for a new position, or less for the front."""
     keeps_key: bool = False
     """Whether it replaces the holder of an ordering key, and becomes the holder. It then has no `key` of its own."""
     unique: Unique | None = None
     """How it is merged with other calls."""
     signal: Signal | None = None
     """The signal for which a unique call is made. It is stored with the call, unless that is merged or staged."""
+    waiting_signal: Signal | None = field(default=None, compare=False)
+    """The signal in its message, if it counts toward its recipient's limit; see `engine/workflows/signal_lines.py`."""
     merged_calls: int = 0
     """How many other calls of the same write were merged into it."""
     origin: Origin | None = None

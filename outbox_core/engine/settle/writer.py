@@ -52,7 +52,7 @@ from outbox_core.engine.workflows.ending import (
 )
 from outbox_core.engine.workflows.resuming import resuming_call, resumption_of
 from outbox_core.engine.workflows.store.undos import Undoing
-from outbox_core.engine.workflows.store.unread import log_unread
+from outbox_core.engine.workflows.store.unread import leave_signals
 from outbox_core.errors import (
     ClaimLostError,
     InvalidInputError,
@@ -305,9 +305,10 @@ class OutcomeWriter:
             announce_finished(self._stores(tenant_id).effects, runtime.hints, tenant_id, permits)
 
     def _report_unread(self, written: Sequence[Finished]) -> None:
-        """Log the signals that were sent to these tasks, and that they ended without reading."""
+        """Pass on or log the signals that these tasks have ended without reading. They stay visible after an error."""
         if jobs := [one.job for one in written if _may_leave_signals(one)]:
-            log_unread(self.effects_of(jobs), [job.effect.effect_id for job in jobs])
+            with suppress(OutboxError):
+                leave_signals(self.effects_of(jobs), [job.effect.effect_id for job in jobs])
 
 
 def _ends_lasting_permit(settled: Settlement) -> bool:
@@ -319,8 +320,10 @@ def _ends_lasting_permit(settled: Settlement) -> bool:
 def _may_leave_signals(finished: Finished) -> bool:
     """Return whether a task ends, and may have received signals that it has not read."""
     job = finished.job
-    workflow = job.effect.call and job.effect.call.workflow
-    may_have_signals = job.result.has_steps or bool(workflow and workflow.received)
+    call = job.effect.call
+    may_have_signals = job.result.has_steps or bool(
+        call and (call.unique_key or (call.workflow and call.workflow.received))
+    )
     return may_have_signals and not finished.is_without_signals and finished.settlement.edge.target is State.DONE
 
 

@@ -44,8 +44,10 @@ from outbox_core.engine.store.revocations import Revocations
 from outbox_core.engine.workflows.chords import without_needless_checks
 from outbox_core.engine.workflows.stand_ins import continued_retention
 from outbox_core.engine.workflows.store.chords_mongo import Chords
-from outbox_core.engine.workflows.store.steps_codec import WORKFLOW_FIELDS
+from outbox_core.engine.workflows.store.inbox_mongo import Inboxes
+from outbox_core.engine.workflows.store.steps_codec import UNTIL_FINISHED, WORKFLOW_FIELDS
 from outbox_core.engine.workflows.store.steps_mongo import UndoWrites
+from outbox_core.engine.workflows.store.unread import UnreadSignals
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 
 if TYPE_CHECKING:
@@ -72,6 +74,8 @@ class MongoEffectStore(
     StagedCalls,
     Turns,
     UndoWrites,
+    Inboxes,
+    UnreadSignals,
     Chords,
 ):
     """The store of one tenant's effects and run records, which it keeps consistent with each other.
@@ -173,7 +177,7 @@ class MongoEffectStore(
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
         fields = ["tenant_id", *_KEPT_OF_KEY, "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
         fields += ["bot_id", "origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
-        fields += [OVERDUE, TAGS, *STREAM_FIELDS, "updated_at", "replaced_calls", UNSHARED]
+        fields += [OVERDUE, TAGS, *STREAM_FIELDS, "updated_at", "replaced_calls", UNSHARED, UNTIL_FINISHED]
         fields += [f"trace.{name}" for name in CALLERS_ENTRIES]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))

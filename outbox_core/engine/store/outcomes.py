@@ -37,7 +37,7 @@ from outbox_core.engine.store.protocols import Marked, Settled
 from outbox_core.engine.store.runs_codec import run_document, run_fields
 from outbox_core.engine.store.transitions_codec import claims_filter, edge_filter, edge_update
 from outbox_core.engine.workflows.resuming import SuspendedTask
-from outbox_core.engine.workflows.store.steps_codec import delivery_update
+from outbox_core.engine.workflows.store.steps_codec import result_update
 from outbox_core.errors import ClaimLostError, TransientError
 
 if TYPE_CHECKING:
@@ -321,7 +321,7 @@ class CombinedWrites(OutcomeWrites):
         }
         query = {"_id": effect.effect_id, "tenant_id": effect.tenant_id, "$expr": is_unchanged}
         received = caller.workflow.received
-        update = delivery_update(
+        update = result_update(
             str(effect.queue), received, resumption.position, resumption.step, announces=holder is None
         )
         if holder is not None:

@@ -248,5 +248,6 @@ _EAGER: dict[str, Callable[..., Any]] = {
     "$subtract": _unless_null(_subtract),
     "$sum": lambda *values: sum(filter(is_number, _items(values))),
     "$toLong": _unless_null(_to_long),
+    "$toString": _unless_null(_to_string),
     "$type": type_name,
 }

@@ -17,7 +17,7 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import by_tenant
-from outbox_core.tasks.signals.delivering import send_signal
+from outbox_core.tasks.signals.delivering import Sending
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -120,7 +120,7 @@ class Signaller:
         refusals = {}
         for row in rows:
             try:
-                is_stored = send_signal(self._store, self._runtime, tenant.tenant_id, row.task_id, signal, opened)
+                is_stored = Sending(self._store, self._runtime, signal, opened).to_task(tenant.tenant_id, row.task_id)
             except (InvalidInputError, EffectNotFoundError) as error:
                 refusals[row.effect_id] = str(error)
                 continue

@@ -31,8 +31,10 @@ from outbox_core.tasks.sql.rows import (
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 
+    from outbox_core.engine.store.store import Store
     from outbox_core.events.model import TenantEvent
     from outbox_core.tasks.outbox_base import OutboxBase
+    from outbox_core.tasks.signals.batching import Allowance
 
     Work = NewTask | TenantEvent
     Write = Callable[[Sequence[Work], object], object]
@@ -66,6 +68,9 @@ class TaskBlock:
         self._stack = ExitStack()
         self._deferred = AsyncExitStack()
         self._awaits = True
+        self._outer: TaskBlock | None = None
+        self.recipients: dict[object, Allowance] = {}
+        """The tasks and entities that the block has signalled; see `tasks/signals/batching.py`."""
         self.refusal: Exception | None = None
         """The error with which the last write was refused. A workflow records it with the calls."""
         self.recorded_refusal: Exception | None = None
@@ -97,6 +102,20 @@ class TaskBlock:
     def add_behind(self, call: NewTask, within: object) -> bool:
         """Buffer a call that belongs to an earlier one, unless only one of them is in a transaction."""
         return (within is None) == (self._within is None) and self.add(self._write, [call], self._within)
+
+    def takes(self, store: Store, within: object) -> bool:
+        """Return whether the block buffers the calls for this store and transaction."""
+        return self._open and within is self._within and store is self._outbox.store
+
+    def flush_signals(self) -> None:
+        """Store the signals that this block and those around it have buffered, because a later one is sent at once.
+
+        That signal blocks its thread anyway, so this also applies to `async with`.
+        """
+        if self._outer is not None:
+            self._outer.flush_signals()
+        if self._open and self.recipients and any(call.waiting_signal for call in self.calls):
+            self._flush(self._within)
 
     @property
     def is_stored(self) -> bool:
@@ -143,7 +162,7 @@ class TaskBlock:
         if self._awaited or (self._buffered and not is_sql_transaction(self._within)):
             self._stack.enter_context(assigned(enclosing_blocks, (*enclosing_blocks.get(), self._unwritten)))
         if (self._buffered or self._awaited) and not is_sql_transaction(self._within):
-            self._open = True
+            self._open, self._outer = True, current_batch.get()
             self._stack.enter_context(assigned(current_batch, self))
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,7 @@ from outbox_core.common.payload import require_json, to_json
 from outbox_core.engine.keys.unique import unique_of
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant, tenants_to_search
+from outbox_core.engine.workflows.signal_lines import delivery_call, entity_delivery, line_of_entity
 from outbox_core.engine.workflows.steps import (
     Signal,
     require_name,
@@ -29,21 +31,15 @@ from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.sending.storing import enqueue_tasks
-from outbox_core.tasks.signals.delivering import (
-    CancelledRecipientError,
-    Signature,
-    delivery_call,
-    entity_delivery,
-    entity_key,
-    send_signal,
-    send_to_entity,
-    target_of,
-)
+from outbox_core.tasks.signals.batching import send_to_entity, send_to_task
+from outbox_core.tasks.signals.delivering import CancelledRecipientError, Sending
+from outbox_core.tasks.signals.targets import Signature, target_of, with_call
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import (
     SqlSignal,
     encode_calls,
     encode_signal,
+    is_sql_transaction,
     text_of_ordering_key,
     text_of_signals,
     text_of_unique_key,
@@ -55,9 +51,18 @@ from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from datetime import timedelta
 
     from outbox_core.engine.model.effect import Effect, NewTask
+
+
+@dataclass
+class Asking:
+    """Learns where the signal of an `ask` has gone."""
+
+    may_repeat: bool
+    sending: Sending | None = None
 
 
 class SignalMethods(OutboxBase):
@@ -81,12 +86,13 @@ class SignalMethods(OutboxBase):
         ```
 
         A repeated `signal_id` adds nothing. `tenant` is needed if several have this task id, or for another named
-        tenant's chosen id. Raises EffectNotFoundError, or CallEndedError if the task has ended or closed its inbox.
+        tenant's chosen id. Raises EffectNotFoundError, InboxFullError, or CallEndedError if the task has ended or
+        closed its inbox.
 
         The signature of a task with `unique_until="finished"` stands for its call, which is started if necessary.
 
         Returns True if the task has this signal, False if a different one with its `signal_id` came first, and None if
-        that is unknown, as in a transaction. A task that signals a call which is being cancelled gets False.
+        that is unknown, as in a transaction or batch. A task that signals a call which is being cancelled gets False.
         """
         return self._signal(target_of(task_id, tenant), name, value, signal_id, tenant, session=session)
 
@@ -99,22 +105,20 @@ class SignalMethods(OutboxBase):
         tenant: Id | None,
         *,
         session: object = None,
-        is_question: bool = False,
+        asking: Asking | None = None,
     ) -> bool | None:
         runtime = self.runtime
         if is_made_by_task():
             identity = (target if isinstance(target, str) else unique_of(target).key, tenant, signal_id or value)
-            send = partial(
-                self._signal, target, name, value, signal_id, tenant, session=session, is_question=is_question
-            )
+            send = partial(self._signal, target, name, value, signal_id, tenant, session=session, asking=asking)
             call = Outgoing[bool | None](f"the signal {name!r}", lambda: identity, send, lambda had: had, session)
             return send_once(call)
-        may_repeat = signal_id is not None
+        may_repeat = asking.may_repeat if asking else signal_id is not None
         signal_id = runtime.entropy.token() if signal_id is None else as_id(signal_id)
         require_event_id(signal_id, "signal_id")
         require_json(value, "the signal's value", runtime.limits.max_event_bytes)
         text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
-        signal = Signal(signal_id, require_name(name, "a signal's name"), text, is_question=is_question)
+        signal = Signal(signal_id, require_name(name, "a signal's name"), text, is_question=asking is not None)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
         if isinstance(target, str):
             check_thread_lookup(runtime.checks, target, tenant)
@@ -125,27 +129,36 @@ class SignalMethods(OutboxBase):
             check_outside_transactions(self, [signal.name])
         with self._limited_waits():
             if not isinstance(target, str):
-                return self._signal_entity(target, signal, within, may_repeat=may_repeat)
-            return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within)
+                signal = with_call(signal, target)
+            sending = partial(self._sending, signal, within, asking, may_repeat=may_repeat)
+            if not isinstance(target, str):
+                return self._signal_entity(target, signal, within, sending)
+            return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within, sending)
 
-    def _signal_entity(self, call: NewTask, signal: Signal, within: object, *, may_repeat: bool) -> bool | None:
-        delivery = entity_delivery(call, signal, self.runtime.entropy.token())
-        rows = partial(encode_calls, [delivery])
-        if self._stored_in_sql(within, rows):
-            return None
-        is_in_sql = within is None and self._stored_behind_rows(texts_of_keys([call, delivery]), rows, can_wait=True)
-        if is_in_sql:
-            return None
-        effects = self.tenant(call.tenant_id).effects
-        if is_in_sql is None:
-            delivery = awaiting_relay(delivery)
-        elif within is None and not effects.count_in_key(entity_key(unique_of(call).key).name):
-            with suppress(CallEndedError):
-                return send_to_entity(self.store, self.runtime, call, signal, may_repeat=may_repeat)
-        enqueue_tasks(self.store, self.runtime, [delivery], within)
-        return None
+    def _sending(self, signal: Signal, within: object, asking: Asking | None, *, may_repeat: bool) -> Sending:
+        """This opens the store, which a sender that has only PostgreSQL does not reach."""
+        sending = Sending(self.store, self.runtime, signal, within, may_repeat)
+        if asking:
+            asking.sending = sending
+        return sending
 
-    def _store_signal(self, sent: SqlSignal, within: object) -> bool | None:
+    def _signal_entity(
+        self, call: NewTask, signal: Signal, within: object, sending: Callable[[], Sending]
+    ) -> bool | None:
+        if self._has_sql_calls or is_sql_transaction(within):
+            delivery = entity_delivery(call, unique_of(call).key, signal, self.runtime.entropy.token())
+            rows = partial(encode_calls, [delivery])
+            if self._stored_in_sql(within, rows):
+                return None
+            texts = texts_of_keys([call, delivery])
+            is_in_sql = within is None and self._stored_behind_rows(texts, rows, can_wait=True)
+            if is_in_sql is None:
+                enqueue_tasks(self.store, self.runtime, [awaiting_relay(delivery)])
+            if is_in_sql is not False:
+                return None
+        return send_to_entity(sending(), call)
+
+    def _store_signal(self, sent: SqlSignal, within: object, sending: Callable[[], Sending]) -> bool | None:
         store_batched(sent.task_id)
         if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
             return None
@@ -153,14 +166,14 @@ class SignalMethods(OutboxBase):
         texts = list(dict.fromkeys(text for tenant_id in searched for text in texts_about(sent.task_id, tenant_id)))
         if within is None and self._stored_behind_rows(texts, lambda: [encode_signal(sent)]):
             return None
-        send = partial(send_signal, self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal, within)
+        send = partial(send_to_task, sending(), sent.tenant_id, sent.task_id)
         try:
             with suppress(EffectNotFoundError):
                 return send()
             found = (find_unstored(self.store, self._rows_wait, sent.task_id, tenant_id) for tenant_id in searched)
             unstored = next(filter(None, found), None)
             # It may have been stored since the first read.
-            return send() if unstored is None else self._send_ahead(sent, unstored, within)
+            return send() if unstored is None else self._send_ahead(sent, unstored, within, send)
         except CancelledRecipientError:
             if current_attempt.get():
                 return False  # A called task that outlasts its cancelled caller must not fail.
@@ -170,7 +183,9 @@ class SignalMethods(OutboxBase):
                 raise UnreachableError(str(self._waiting_rows.error)) from None
             raise
 
-    def _send_ahead(self, sent: SqlSignal, unstored: Unstored, within: object) -> bool | None:
+    def _send_ahead(
+        self, sent: SqlSignal, unstored: Unstored, within: object, send: Callable[[], bool | None]
+    ) -> bool | None:
         """Send a signal to a call that is not stored yet. Its delivery takes the same way as the call."""
         first = unstored.first
         delivery = delivery_call(first.tenant_id or current_tenant.get(), sent.task_id, first.queue, sent.signal)
@@ -185,7 +200,7 @@ class SignalMethods(OutboxBase):
                     texts_about(first.ids[0], first.tenant_id or None), lambda: [encode_signal(sent)]
                 ):
                     return None
-                return send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal)
+                return send()
             case Waits.FOR_COMMIT | Waits.IN_CANVAS if within is not None:
                 enqueue_tasks(self.store, self.runtime, [delivery], within)
                 return None
@@ -208,7 +223,7 @@ class SignalMethods(OutboxBase):
 
         texts = [text_of_signals(effect.task_id)]
         if unique_key:
-            texts += [text_of_ordering_key(entity_key(unique_key).name), text_of_unique_key(unique_key)]
+            texts += [text_of_ordering_key(line_of_entity(unique_key)), text_of_unique_key(unique_key)]
         waits = self._rows_wait(texts)
         if waits is False and unique_key and self._has_sql_calls:
             try:

@@ -9,12 +9,13 @@ import asyncio
 import json
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from outbox_core.common.ids import Id, as_id, task_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.times import real_monotonic
 from outbox_core.engine.keys.unique import unique_of
+from outbox_core.engine.model.states import State
 from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.errors import (
     AskRefusedError,
@@ -30,14 +31,15 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
-from outbox_core.tasks.signals.api import SignalMethods
-from outbox_core.tasks.signals.delivering import Signature, find_recipient, route_key, target_of
+from outbox_core.tasks.signals.api import Asking, SignalMethods
+from outbox_core.tasks.signals.delivering import find_recipient
+from outbox_core.tasks.signals.routes import reroute, route_key
+from outbox_core.tasks.signals.targets import Signature, target_of
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from outbox_core.common.limits import Duration
-    from outbox_core.engine.workflows.steps import Recipient
 
 _RECORDED_CHARS = 10_000
 
@@ -128,13 +130,18 @@ class _Question:
         self._has_signal: bool | None = None
         self._tenant = None if tenant is None else as_id(tenant)
         self._task_id = target if isinstance(target, str) else ""
-        """For an entity, the id in the signal's route. It is "" while the signal waits for an ending call."""
-        self._route = ""
+        """For an entity, the call that has the signal. It is "" while the signal waits in the entity's line."""
+        self._is_found = False
+        """Whether `_tenant` and `_task_id` are those of a stored call."""
+        self._delivery_id = ""
+        """The call in which the signal waits for the entity, if that is known."""
+        self._left_by = ""
+        """The entity's call that has ended without reading the signal, until the signal has been found again."""
+        self._asking = Asking(may_repeat=self._has_chosen_id or is_made_by_task())
         if not isinstance(target, str):
             self._tenant = target.tenant_id
         self._timeout_s = as_duration(timeout, "timeout").total_seconds()
         self._began_at = real_monotonic()
-        self._task: Recipient | None = None
         self._has_failed = False
         self._needs = Needs()
 
@@ -152,12 +159,10 @@ class _Question:
 
     def send(self, name: str, value: object) -> Answer:
         """Send the signal, or else fill in the answer that an earlier run of the workflow has recorded."""
-        from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
-
         outbox, target = self._outbox, self._target
 
         def send_signal() -> Answer:
-            self._has_signal = outbox._signal(target, name, value, self._signal_id, self._tenant, is_question=True)  # noqa: SLF001 - not for applications
+            self._has_signal = outbox._signal(target, name, value, self._signal_id, self._tenant, asking=self._asking)  # noqa: SLF001 - not for applications
             return self._answer
 
         self._refuse_own_call()
@@ -167,16 +172,25 @@ class _Question:
             send_once(Outgoing(f"the signal {name!r}", lambda: identity, send_signal, self._restore, None))
         else:
             send_signal()
-        if not isinstance(target, str):
-            self._route = route_key(target, self._signal_id)
-        task = self._task = self._find(Fetched(outbox.store.part(MongoResults)))
+        if sent := self._asking.sending:
+            self._delivery_id = sent.delivery_id
+            if sent.task_id:
+                self._follow(sent.tenant_id, sent.task_id)
         if self._has_signal is False:
-            if task is not None and task.revoked and not task.has_signal:
-                raise CallEndedError(f"task {task.task_id} has been cancelled, so it takes no signals")
-            raise InvalidInputError(f"task {self._task_id} has had another signal with the id {self._signal_id!r}")
-        if task is not None:
-            self._needs.asked = {self._key(task)}
+            self._refuse()
         return self._answer
+
+    def _follow(self, tenant_id: str, task_id: str) -> None:
+        self._tenant, self._task_id, self._is_found = tenant_id, task_id, True
+        self._needs.asked = {self._key}
+
+    def _refuse(self) -> NoReturn:
+        if isinstance(self._target, str):
+            with suppress(EffectNotFoundError, TransientError):
+                task = find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
+                if task.revoked and not task.has_signal:
+                    raise CallEndedError(f"task {task.task_id} has been cancelled, so it takes no signals")
+        raise InvalidInputError(f"task {self._task_id} has had another signal with the id {self._signal_id!r}")
 
     def _restore(self, recorded: list[str] | bool | None) -> Answer:  # noqa: FBT001 - a recorded value
         if isinstance(recorded, list):
@@ -194,20 +208,34 @@ class _Question:
         if task_id == own.task_id:
             raise InvalidInputError(f"task {own.name} cannot ask its own call, which could not reply while it waits")
 
-    def _find(self, fetched: Fetched) -> Recipient | None:
-        """Return the call, unless it is not known yet or cannot be read now."""
-        with suppress(EffectNotFoundError, TransientError):
-            if self._route and (route := fetched.values([self._route]).get(self._route)):
-                self._task_id = route.text
-            if self._task_id:
-                task = find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
-                if task.holds_signal or not self._route:
-                    return task
-                self._task_id = ""
-        return None
+    def _find(self, fetched: Fetched) -> None:
+        """Look for the call that has the signal. Raises CallEndedError if the signal has become a failed call."""
+        store, target = self._outbox.store, self._target
+        if isinstance(target, str):
+            with suppress(EffectNotFoundError):
+                task = find_recipient(store, self._tenant, target, "", None)
+                self._follow(task.tenant_id, task.task_id)
+            return
+        effects = store.tenant(target.tenant_id).effects
+        key = route_key(target.tenant_id, unique_of(target).key, self._signal_id)
+        if (route := fetched.values([key]).get(key)) and route.text != self._left_by:
+            routed = effects.recipient(route.text, signal_id=self._signal_id)
+            if routed and routed.holds_signal:
+                self._follow(target.tenant_id, route.text)
+                return
+            if routed and routed.has_ended and (left := effects.left_signal(route.text, self._signal_id)):
+                self._left_by, self._delivery_id = route.text, left
+        if self._left_by and not self._delivery_id:
+            self._delivery_id = effects.left_signal(self._left_by, self._signal_id)
+        for delivery in fetched.tasks([self._delivery_id], target.tenant_id) if self._delivery_id else ():
+            if delivery.state == State.FAILED:
+                raise CallEndedError(
+                    f"task {target.bot_id} has not read the signal; the failed call {delivery.task_id} has it"
+                )
 
-    def _key(self, task: Recipient) -> tuple[str, str]:
-        return task_key(task.tenant_id, task.task_id), self._signal_id
+    @property
+    def _key(self) -> tuple[str, str]:
+        return task_key(self._tenant or "", self._task_id), self._signal_id
 
     def look(self) -> Future[str]:
         """Ask for the next read, which gives the stored reply, or "" if that may still come."""
@@ -216,17 +244,21 @@ class _Question:
         return poller_of(self._outbox).submit(self._needs, self._read, pause_s)
 
     def _read(self, fetched: Fetched) -> str:
-        task = self._task = self._task or self._find(fetched)
-        if task is None:
+        if not self._is_found:
+            self._find(fetched)
+        if not self._is_found:
             return ""
-        answer = fetched.answers([self._key(task)])[self._key(task)]
-        if answer.has_ended and not answer.reply:
-            ended = self._outbox.tenant(task.tenant_id).effects.recipient(task.task_id, signal_id=self._signal_id)
-            error = CallEndedError(f"task {task.task_id} has ended without replying")
-            error.was_delivered = (ended or task).has_signal
-            raise error
+        answer = fetched.answers([self._key])[self._key]
         self._has_failed = answer.has_failed
-        return answer.reply
+        if answer.reply or not answer.has_ended:
+            return answer.reply
+        ended = self._outbox.tenant(self._tenant or "").effects.recipient(self._task_id, signal_id=self._signal_id)
+        if isinstance(self._target, str) or ended is None or ended.holds_signal or ended.revoked or ended.is_erased:
+            error = CallEndedError(f"task {self._task_id} has ended without replying")
+            error.was_delivered = ended is None or ended.has_signal or ended.is_erased
+            raise error
+        self._left_by, self._task_id, self._delivery_id, self._is_found = self._task_id, "", "", False
+        return self._read(fetched)
 
     def stop_waiting(self) -> None:
         """Look only once, because the test kit has run what is due, and no later reply can come."""
@@ -235,6 +267,9 @@ class _Question:
     def require_time(self) -> None:
         """Raise NoReplyYetError if the timeout has passed without a reply."""
         if not self._answer.reply and real_monotonic() - self._began_at >= self._timeout_s:
+            if not (isinstance(self._target, str) or self._asking.may_repeat) and self._task_id:
+                with suppress(TransientError):  # The signal had no route, because nobody could repeat it so far.
+                    reroute(self._outbox.store, self._target, self._signal_id, "", self._task_id)
             advice = f"to wait longer, ask again with signal_id={self._signal_id!r}"
             whom = self._target if isinstance(self._target, str) else self._task_id or self._target.bot_id
             state = "has failed, and replies only if it is retried" if self._has_failed else "has not replied yet"

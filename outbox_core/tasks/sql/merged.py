@@ -56,7 +56,7 @@ def store_alias(results: MongoResults, tenant_id: str, alias: str, task_id: str)
     own_key, *shared_keys = receipt_keys([alias], tenant_id)
     results.put(own_key, target, ALIAS_TTL, run=target)  # The tenant's erasure finds it by `run`.
     for key in shared_keys:
-        earlier = results.swap(key, target, target, ALIAS_TTL)
+        earlier = results.swap({key: target}, target, ALIAS_TTL)[key]
         tenants = sorted({tenant_id, *_tenants_in(earlier)})
         results.put(key, join_key(*tenants[:2]) if len(tenants) > 1 else target, ALIAS_TTL, run=target)
 

@@ -32,6 +32,7 @@ from outbox_core.engine.model.chunks import Chunk, chunk_ids, is_large, joined, 
 from outbox_core.engine.model.effect import DEFAULT_TENANT, NewTask
 from outbox_core.engine.model.hints import hint_queue, hint_tasks
 from outbox_core.engine.run.running import acting_for
+from outbox_core.engine.workflows.signal_lines import relayed_delivery
 from outbox_core.errors import (
     ConfigurationError,
     ContentionError,
@@ -50,7 +51,7 @@ from outbox_core.tasks.revoking.failed import revoke_failed
 from outbox_core.tasks.sending.reused import arguments_digest, has_other_schema, reused_task_ids
 from outbox_core.tasks.sending.storing import enqueue_tasks, is_current
 from outbox_core.tasks.sending.uncommitted import MadeCall, recent_calls
-from outbox_core.tasks.signals.delivering import send_signal, with_time_sent
+from outbox_core.tasks.signals.delivering import Sending
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
@@ -360,7 +361,7 @@ def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
             if call.bot_id == STORE_CHUNK:
                 store.tenant(call.tenant_id).effects.store_chunks([carried_chunk(call)])
         if calls := [replace(call, called_at=called_at) for call in content if call.bot_id != STORE_CHUNK]:
-            yield list(map(with_time_sent, calls))
+            yield list(map(relayed_delivery, calls))
 
 
 def _held_row(store: Store, call: NewTask) -> str | None:
@@ -442,7 +443,9 @@ def _write(
             calls = []
         if content is not None:
             with acting_for(content.own_tenant):
-                send_signal(store, runtime, content.tenant_id, content.task_id, content.signal, opened, is_late=True)
+                Sending(store, runtime, content.signal, opened, is_late=True).to_task(
+                    content.tenant_id, content.task_id
+                )
     return added
 
 

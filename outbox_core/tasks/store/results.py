@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from pymongo import ReturnDocument
-
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
@@ -13,6 +11,7 @@ from outbox_core.engine.model.stored_values import StoredValue
 from outbox_core.engine.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.inserts import upserted
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import (
     FORGET,
@@ -95,17 +94,16 @@ class MongoResults:
         with translated():
             self._database[RESULTS].replace_one({"_id": key}, document, upsert=True)
 
-    def swap(self, key: str, expected: str, text: str, keep: timedelta) -> str:
-        """Store a value if it is missing or is the `expected` one, and return the value that is stored then."""
-        document = value_document(key, StoredValue(text, ""), estimated_now(self._database), keep)
-        fields: dict[str, Any] = {name: {"$literal": value} for name, value in document.items() if name != "_id"}
-        is_expected = {"$eq": [{"$ifNull": ["$value", {"$literal": expected}]}, {"$literal": expected}]}
-        fields["value"] = {"$cond": [is_expected, fields["value"], "$value"]}
-        with translated():
-            stored = self._database[RESULTS].find_one_and_update(
-                {"_id": key}, [{"$set": fields}], upsert=True, return_document=ReturnDocument.AFTER
-            )
-        return stored_text(stored or {}, "value")
+    def swap(self, expected: Mapping[str, str], text: str, keep: timedelta) -> dict[str, str]:
+        """Store a value under each key that is missing or has its `expected` one, and return the values after that."""
+        now = estimated_now(self._database)
+        updates = {}
+        for key, old in expected.items():
+            document = value_document(key, StoredValue(text, ""), now, keep)
+            fields: dict[str, Any] = {name: {"$literal": value} for name, value in document.items() if name != "_id"}
+            is_expected = {"$eq": [{"$ifNull": ["$value", {"$literal": old}]}, {"$literal": old}]}
+            updates[key] = [{"$set": {**fields, "value": {"$cond": [is_expected, fields["value"], "$value"]}}}]
+        return {one["_id"]: stored_text(one, "value") for one in upserted(self._latest[RESULTS], updates)}
 
     def delete(self, key: str) -> None:
         """Remove a value if it exists."""

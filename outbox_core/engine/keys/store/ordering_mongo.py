@@ -14,8 +14,9 @@ Otherwise the live effect would wait for most of the backfill.
 from __future__ import annotations
 
 import itertools
-from collections import Counter, defaultdict
+from collections import defaultdict
 from contextlib import nullcontext, suppress
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pymongo import UpdateMany, UpdateOne
@@ -41,10 +42,12 @@ from outbox_core.engine.store.base import EffectCollections, first_of_tenant
 from outbox_core.engine.store.effects_codec import EFFECTS, decode_effect
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.transitions_codec import DUE, NOW, edge_filter, edge_update
+from outbox_core.engine.workflows.signal_lines import LINES, Amount
+from outbox_core.engine.workflows.store.lines_mongo import tally_fields, waking_holders
 from outbox_core.errors import ClaimLostError, TransientError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Container, Mapping, Sequence
     from datetime import datetime
 
     from pymongo.client_session import ClientSession
@@ -55,6 +58,7 @@ if TYPE_CHECKING:
 
 _BY_ID = {"_id": 1}
 _IN_ORDER = [("position", 1), ("_id", 1)]
+_SEARCH_PAUSE = timedelta(seconds=1)
 
 
 class _Counter(NamedTuple):
@@ -133,9 +137,20 @@ class Ordering(EffectCollections):
         for one in pending:
             announce(one)
         cleared = {one.effect_id for one in pending}
+        self._wake_for_signals(flagged, {_key_of(one) for index, one in enumerate(heads) if index not in held})
         still_blocked = [*behind_backfill, *(heads[index] for index in held)]
         self._clear_flags([one for one in flagged if str(one["_id"]) not in cleared], still_blocked)
         return pending
+
+    def _wake_for_signals(self, flagged: Sequence[Mapping[str, Any]], passed: Container[tuple[str, str]]) -> None:
+        """Wake the holders of the lines that signals have joined, because a task may be waiting for one of those."""
+        lines = defaultdict(set)
+        for tenant_id, key in {_key_of(one) for one in flagged if one.get("state") == State.BLOCKED}:
+            if key.startswith(LINES) and (tenant_id, key) not in passed:
+                lines[tenant_id].add(key)
+        if lines:
+            with translated():
+                self._effects.bulk_write([waking_holders(*one, _SEARCH_PAUSE) for one in lines.items()])
 
     def _changed(self, named: Mapping[str, Any], session: ClientSession) -> tuple[list[Any], set[StagedKey]]:
         """Return the flagged effects whose keys must be checked and, separately, the keys of flagged staged work.
@@ -275,20 +290,25 @@ class Ordering(EffectCollections):
         An application's transaction must not lock a counter, so its positions are allocated outside it, as are those
         of staged calls. The outbox's own transactions are short, and must fail at once if a counter is locked.
         """
-        counters = [_Counter(task.tenant_id, task.key.name) if task.key else None for task in tasks]
-        counts = Counter(filter(None, counters))
+        counters = [
+            _Counter(task.tenant_id, task.key.name) if task.key and task.kept_position >= 0 else None for task in tasks
+        ]
+        counts: dict[_Counter, list[NewTask]] = defaultdict(list)
+        for counter, task in zip(counters, tasks, strict=True):
+            if counter:
+                counts[counter].append(task)
         if transaction is None:
             first = _advance(self._database, counts, least, None)
         else:
-            outside = {one: count for one, count in counts.items() if in_application or is_staging_key(one.key)}
-            inside = {one: count for one, count in counts.items() if one not in outside}
+            outside = {one: own for one, own in counts.items() if in_application or is_staging_key(one.key)}
+            inside = {one: own for one, own in counts.items() if one not in outside}
             first = self._advance_beside(transaction, outside, least)
             first |= _advance(transaction.database, inside, least, session_of(transaction))
         positions = {counter: itertools.count(position) for counter, position in first.items()}
         return [next(positions[counter]) if counter else 0 for counter in counters]
 
     def _advance_beside(
-        self, transaction: Transaction, counts: Mapping[_Counter, int], least: int
+        self, transaction: Transaction, counts: Mapping[_Counter, Sequence[NewTask]], least: int
     ) -> dict[_Counter, int]:
         """Advance the counters outside the transaction, so that it does not lock them."""
         if not counts:
@@ -355,16 +375,21 @@ def _due_effect(effect: Mapping[str, Any]) -> DueEffect:
 
 
 def _advance(
-    database: Database[dict[str, Any]], counts: Mapping[_Counter, int], least: int, session: ClientSession | None
+    database: Database[dict[str, Any]],
+    counts: Mapping[_Counter, Sequence[NewTask]],
+    least: int,
+    session: ClientSession | None,
 ) -> dict[_Counter, int]:
     """Allocate positions above those of every call that has returned, and return the first of each counter."""
     if not counts:
         return {}
     updates = {}
-    for counter, count in counts.items():
-        last = next_positions("$last", count, least)
+    for counter, tasks in counts.items():
+        last = next_positions("$last", len(tasks), least)
         fields = {"tenant_id": {"$literal": counter.tenant_id}, "last": last, "at": NOW}
+        if sizes := [task.waiting_signal.value_size for task in tasks if task.waiting_signal]:
+            fields |= tally_fields(Amount(len(sizes), sum(sizes)))
         updates[join_key(*counter)] = [{"$set": fields}]
     documents = database.get_collection("ordering_keys", read_concern=LOCAL)
     reached = {one["_id"]: one["last"] for one in upserted(documents, updates, session)}
-    return {counter: reached[join_key(*counter)] - count for counter, count in counts.items()}
+    return {counter: reached[join_key(*counter)] - len(tasks) for counter, tasks in counts.items()}

@@ -22,6 +22,7 @@ from outbox_core.engine.model.chunks import chunk_ids, is_large
 from outbox_core.engine.model.flow import BACKFILL_POSITIONS, BACKFILL_RANK
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.workflows.store.steps_codec import UNTIL_FINISHED, signal_document
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -59,10 +60,12 @@ def key_fields(call: NewTask, now: datetime) -> dict[str, Any]:
     fields: dict[str, Any] = {"unique_key": unique.key}
     if unique.debounce is not None:
         fields["debounce_key"] = unique.key
+    if unique.until_finished:
+        fields[UNTIL_FINISHED] = True
     if unique.awaits_key:
         fields[AWAITS_KEY] = True
     if call.signal and not unique.is_staged:
-        fields |= {"signals": {"0": {**vars(call.signal), "at": call.signal.at or now}}, "received": 1}
+        fields |= {"signals": {"0": {"at": now, **signal_document(call.signal)}}, "received": 1}
     if unique.is_staged:
         requested = now + replace(call, unique=None).delay(now)
         fields["unique_key"] = unmerged(unique.key)

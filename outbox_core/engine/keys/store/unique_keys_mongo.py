@@ -225,7 +225,7 @@ class UniqueKeys(RelativeWrites):
         will_be_undone = stored.has_undo and not stored.skips_undo
         return (will_be_undone or not stored.is_revoked) and self._has_unfinished(stored, transaction)
 
-    def _renew_key(self, task: Document, transaction: Transaction) -> None:
+    def _renew_key(self, task: Document, transaction: Transaction | None) -> None:
         """Keep a key's document, or restore it if it has expired. Only that document leads to a task that has ended."""
         task_id = task["event_id"]
         own = {"_id": join_key(task["tenant_id"], task["unique_key"]), "tenant_id": task["tenant_id"]}

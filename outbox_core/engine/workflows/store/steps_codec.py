@@ -16,7 +16,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.decoding import with_chunks
 from outbox_core.engine.workflows.paths import NO_CHANGE, read_open_wait
-from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Workflow, wait_target
+from outbox_core.engine.workflows.steps import Signal, StoredStep, Workflow, wait_target
 from outbox_core.engine.workflows.store.paths_codec import RUN_NOTES, path_values
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 WORKFLOW_FIELDS = (
     "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
-    "unreached", "undos", "undone_by", *RUN_NOTES,
+    "unreached", "undos", "undone_by", "moves_signals", "had_read_signal", "waiting_lines", *RUN_NOTES,
 )  # fmt: skip
 CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
 """A filter for the replaced tasks that wait for the last task of a canvas to take over their ids."""
@@ -44,6 +44,11 @@ MOVES_SIGNALS = "moves_signals"
 
 KEEPS_REPLIES = "keeps_replies"
 """The field that says that a restart has stored the task's replies as receipts."""
+
+UNTIL_FINISHED = "until_finished"
+"""The field that says that no other call of a task's unique key starts until it has finished, as for an entity."""
+
+WAITING_LINES = "waiting_lines"
 
 RECEIPT_FIELDS = ("replacement", KEEPS_REPLIES, MOVES_SIGNALS, PAGED_FIELD)
 
@@ -145,36 +150,26 @@ def forgotten_group_fields(forgotten: FailedSteps | None) -> dict[str, Any]:
     return {"last_group_size": {"$cond": [is_forgotten, "$$REMOVE", "$last_group_size"]}}
 
 
-def delivery_update(
-    queue: str, received: int, position: int, item: StoredStep | Signal, *, announces: bool = True
+def result_update(
+    queue: str, received: int, position: int, step: StoredStep, *, announces: bool = True
 ) -> list[dict[str, Any]]:
-    """Return the update that stores a signal or the result of a call, and makes the task due if it waits for `item`.
+    """Return the update that stores the result of a call, and makes the task due if it waits for that.
 
     With `announces`, the update then also sets WOKEN, so that a worker learns of the task at once.
     """
-    entry: dict[str, Any]
-    large: dict[str, Any] = {}
-    if isinstance(item, Signal):
-        stored = {name: {"$literal": value} for name, value in signal_document(item).items()}
-        entry = {f"signals.{position}": {"at": "$$NOW", **stored}}
-        is_awaited = {"$eq": ["$waits_for", {"$literal": wait_target(StepKind.WAIT_FOR, item.name)}]}
-        receiving = wait_target(StepKind.RECEIVE, "")  # Any signal resumes such a task, whose run then looks.
-        is_receiving = {"$and": [{"$gt": ["$waits_for", receiving]}, {"$lt": ["$waits_for", f"{StepKind.RECEIVE};"]}]}
-        waits: dict[str, Any] = {"$or": [is_awaited, is_receiving]}
-    else:
-        entry = {f"steps.{position}": {"$literal": step_document(item)}}
-        waits = {"$eq": ["$waits_for", {"$literal": wait_target(item.kind, item.name)}]}
-        if ids := chunk_ids(item.value):
-            queue = str(StoredQueue.parse(queue).large)
-            large = {"queue": {"$literal": queue}, "chunks": with_chunks(ids)}
-    fields = {
-        **large,
+    entry = {f"steps.{position}": {"$literal": step_document(step)}}
+    waits = {"$eq": ["$waits_for", {"$literal": wait_target(step.kind, step.name)}]}
+    fields: dict[str, Any] = {}
+    if ids := chunk_ids(step.value):
+        queue = str(StoredQueue.parse(queue).large)
+        fields = {"queue": {"$literal": queue}, "chunks": with_chunks(ids)}
+    fields |= {
         "received": received + 1,
         "not_before": {"$cond": [waits, {"$min": ["$not_before", "$$NOW"]}, "$not_before"]},
     }
     if announces:
         fields[WOKEN] = {"$cond": [waits, {"$literal": woken_value(received + 1, queue)}, f"${WOKEN}"]}
-    if isinstance(item, StoredStep) and item.is_progress:
+    if step.is_progress:
         fields["retries_base"] = {"$cond": ["$retries", "$retries", "$$REMOVE"]}
     # Two stages, because an object would be merged into the one that it replaces.
     return [{"$set": {**fields, **dict.fromkeys(entry, "$$REMOVE")}}, {"$set": entry}]
@@ -189,8 +184,7 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
         fields["first_replaced_by"] = first_ids
     fields |= {name: text for name in ("unique_key", "progress") if (text := stored_text(replaced, name))}
-    if replaced.get(UNSHARED):
-        fields[UNSHARED] = True
+    fields |= {name: True for name in (UNSHARED, UNTIL_FINISHED) if replaced.get(name)}
     try:
         workflow = decode_workflow(replaced)
     except ValueError:
@@ -200,6 +194,10 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
         fields["has_undo"] = True
     if workflow is None or not workflow.received:
         return fields, []
+    if workflow.has_read_signal:
+        fields["had_read_signal"] = True
+    if workflow.waiting_lines:
+        fields[WAITING_LINES] = list(workflow.waiting_lines)
     remaining = workflow.unread_signals()
     fields["signals"] = {str(position): signal_document(signal) for position, signal in enumerate(remaining)}
     fields["received"] = workflow.received + 1  # A sender that read the old positions must read again.
@@ -243,7 +241,7 @@ def entries_of(field: str) -> dict[str, Any]:
 
 def signal_document(signal: Signal) -> dict[str, Any]:
     """Return the stored form of a signal."""
-    return {name: value for name, value in vars(signal).items() if value is not None and value is not False}
+    return {name: value for name, value in vars(signal).items() if value}
 
 
 def step_document(step: StoredStep) -> dict[str, Any]:
