@@ -15,7 +15,6 @@ from outbox_core.cli.output import counted, echo, fields_of, print_json
 from outbox_core.common.terminal import say
 from outbox_core.engine.model.effect import DEFAULT_TENANT, TASK
 from outbox_core.errors import EventNotFoundError
-from outbox_core.operations.explain import MAX_EVENTS
 from outbox_core.operations.explain.history import moment, span, task_action
 from outbox_core.operations.explain.model import (
     CardExplanation,
@@ -25,6 +24,7 @@ from outbox_core.operations.explain.model import (
     MatchOutcome,
     SubscriptionExplanation,
 )
+from outbox_core.operations.explain.targets import MAX_EVENTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -120,6 +120,9 @@ RENAMED: dict[str, dict[str, str]] = {
 _STORED_NAMES = {_PREFIX + present: _PREFIX + former for former, present in STORED_AS.items()}
 _STORED_NAMES[f"{_PREFIX}observers.cards"] = f"{_PREFIX}boards.model"  # That module still imports both classes.
 
+_ALWAYS_SERVED = {*STORED_AS, *(former.rpartition(".")[0] for former in STORED_AS)}
+"""Celery decodes the message of an ordinary task itself, and discards it if that fails."""
+
 _is_decoding = ContextVar("outbox_is_decoding", default=False)
 
 
@@ -149,7 +152,8 @@ class _FormerModules(MetaPathFinder, Loader):
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:  # noqa: ARG002
         former = fullname.removeprefix(_PREFIX)
-        if _is_decoding.get() and former != fullname and (former in MOVED or former in _PACKAGES):
+        is_served = _is_decoding.get() or former in _ALWAYS_SERVED
+        if is_served and former != fullname and (former in MOVED or former in _PACKAGES):
             return ModuleSpec(fullname, self, is_package=former in _PACKAGES)
         return None
 

@@ -312,7 +312,7 @@ class OperatorMethods(Wiring):
         to test a subscription against (default 100). `data` includes the event's payload. Raises a DefinitiveError if
         the target does not exist.
         """
-        from outbox_core.operations.explain import explain
+        from outbox_core.operations.explain.targets import explain
 
         return explain(
             self.tenant(tenant),

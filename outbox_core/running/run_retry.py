@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import (
@@ -16,6 +17,8 @@ from outbox_core.engine.model.flow import MAX_PRIORITY
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.tasks.internals import TIME_LIMITS
 from outbox_core.tasks.sending.calls import RANK
+from outbox_core.tasks.sending.reused import arguments_digest, has_other_arguments
+from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.uses import raise_refusal
 
 if TYPE_CHECKING:
@@ -107,9 +110,19 @@ class RunRetry:
     def keep(self, call: NewTask) -> None:
         """Keep the retry. The effect keeps its key and position."""
         log = self._steps.log
+        self._note_other_arguments(call)
         has_pages = self._run.effect.queue.is_paged if log is None else log.writer.has_pages
         queue = str(replace(StoredQueue.parse(call.queue), is_paged=True)) if has_pages else call.queue
         self.call = replace(call, queue=queue, key=None, new_arguments=self._new_arguments, chunks=())
+
+    def _note_other_arguments(self, call: NewTask) -> None:
+        """Compare the stored messages, because a task can change its arguments in place, and hashes cover only part."""
+        log, app = self._steps.log, self._task.app
+        if log is None or log.argument_checks.misplaced.retry_arguments:
+            return
+        decode = partial(decode_message, app=app, serializer=self._task.serializer)
+        if has_other_arguments(app.outbox.store, call, self._run.call.message, decode):
+            log.argument_checks.misplaced.retry_arguments = (arguments_digest(call),)
 
     def release(self) -> None:
         """Let the run's `Retry` exceptions be freed, and with them the task's arguments, once its handlers have run.

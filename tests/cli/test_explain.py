@@ -18,7 +18,6 @@ from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.store.pauses import MongoPauses
 from outbox_core.observers.cards import Card
-from outbox_core.operations.explain import explain
 from outbox_core.operations.explain.model import (
     AttemptSummary,
     EffectSummary,
@@ -26,6 +25,7 @@ from outbox_core.operations.explain.model import (
     RunSummary,
     SubscriptionMatch,
 )
+from outbox_core.operations.explain.targets import explain
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.harness.examples import new_effect
 from tests.stores.profiling import profiled

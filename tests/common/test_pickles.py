@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 
 from outbox_core import Card, Limit, Pause, Resumed, Signal, Start
-from outbox_core.common.pickles import MOVED, former_modules
+from outbox_core.common.pickles import MOVED, STORED_AS, former_modules
 from outbox_core.engine.model.call_messages import ENCODED
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.settings import Settings
@@ -45,9 +45,12 @@ def _forgetting_former_modules():
 
 
 @pytest.mark.parametrize("former", MOVED)
-def test_a_former_module_has_the_current_modules_names_and_only_a_decoder_imports_it(former):
-    with pytest.raises(ModuleNotFoundError):
-        importlib.import_module(f"outbox_core.{former}")
+def test_a_former_module_has_the_current_modules_names_and_is_imported_only_for_pickles(former):
+    if former in STORED_AS:  # Celery itself decodes the message of an ordinary task.
+        assert importlib.import_module(f"outbox_core.{former}")
+    elif not any(one.startswith(f"{former}.") for one in STORED_AS):
+        with pytest.raises(ModuleNotFoundError):
+            importlib.import_module(f"outbox_core.{former}")
     with former_modules():
         module = importlib.import_module(f"outbox_core.{former}")
     for path in MOVED[former].split():

@@ -10,7 +10,7 @@ from outbox_core.engine.store.unblocking import unblock
 from outbox_core.events.append import append_events, new_event
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.operations.explain import explain
+from outbox_core.operations.explain.targets import explain
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription

@@ -13,7 +13,7 @@ from outbox_core.engine.run.pruning import Pass, prune_tenants
 from outbox_core.events.append import append_events
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.operations.audit import audit_tenant
-from outbox_core.operations.explain import explain
+from outbox_core.operations.explain.targets import explain
 from outbox_core.operations.retention.store.pruning import EventRetention
 from outbox_core.settings import Settings, load_settings
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions

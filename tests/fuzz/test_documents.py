@@ -32,7 +32,7 @@ from outbox_core.observers.consumers import Start
 from outbox_core.observers.observers import Observer
 from outbox_core.observers.poll import observe_lifecycle
 from outbox_core.observers.ticks import prune_lifecycle
-from outbox_core.operations.explain import explain
+from outbox_core.operations.explain.targets import explain
 from outbox_core.operations.listing import list_effects
 from outbox_core.operations.metrics.prometheus import exported
 from outbox_core.operations.metrics.store.metrics import MongoMetricsStore

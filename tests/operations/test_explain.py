@@ -24,7 +24,6 @@ from outbox_core.events.store.log import MongoEventLog
 from outbox_core.events.store.model import JOURNAL_ITEMS
 from outbox_core.events.subscriptions import Term
 from outbox_core.observers.cards import Card
-from outbox_core.operations.explain import explain
 from outbox_core.operations.explain.model import (
     CardExplanation,
     DrainStatus,
@@ -33,6 +32,7 @@ from outbox_core.operations.explain.model import (
     MatchOutcome,
     SubscriptionExplanation,
 )
+from outbox_core.operations.explain.targets import explain
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.subscriptions.subscribing import add_subscription, enable_subscription

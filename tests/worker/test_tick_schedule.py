@@ -100,7 +100,7 @@ import json
 from datetime import timedelta
 from unittest.mock import MagicMock, patch
 from outbox_core import bot
-from outbox_core.common.handlers import registry
+from outbox_core.subscriptions.bots import registry
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.worker.celery.receiving import EffectRequest, Receiver
 from outbox_core.engine.model.stored_queues import StoredQueue

@@ -274,6 +274,20 @@ def test_a_retry_has_new_arguments_even_if_another_argument_had_their_value(time
     assert ([one.state for one in results], sorted(timed.ran("value"))) == (["SUCCESS"] * 2, [1, 2, 3, 4, 5])
 
 
+@pytest.mark.parametrize("size", [3, 150])
+def test_a_retry_has_new_arguments_if_the_task_has_changed_the_end_of_a_list_in_place(timed, kit, size):
+    @timed.app.task(bind=True, shared=False)
+    def drain(self, todo):
+        item = todo.pop()
+        self.step.run(f"item:{item}", timed.do, item)
+        if len(todo) > size - 3:
+            raise self.retry(args=(todo,), countdown=1)
+
+    result = drain.delay(list(range(size)))
+    kit.run_to_the_end()
+    assert (result.state, timed.ran("value")) == ("SUCCESS", [size - 1, size - 2, size - 3])
+
+
 def start_paging(timed, kit, code):
     """Start a task that has retried itself with new arguments, and has then failed in its last step."""
     service = Service(timed)

@@ -131,9 +131,10 @@ def import_all_parts() -> None:
     the cache, so they do not list the folders again.
     """
     root = Path(__file__).parents[2]
+    left_out = {"cli", "django", "local", "postgres", "sql", "worker"}
     for path in sorted(root.rglob("*.py")):
         names = path.relative_to(root).with_suffix("").parts
-        if {"store", "mongo", "schema"} & set(names) and not {"local", "postgres", "sql", "cli", "worker"} & set(names):
+        if {"store", "mongo", "schema"} & set(names) and not left_out & set(names):
             import_module(".".join((root.name, *names)).removesuffix(".__init__"))
 
 

@@ -9,8 +9,8 @@ from outbox_core.common.ids import as_id, encodable
 from outbox_core.common.redaction import redact, redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import State
-from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
+from outbox_core.operations.explain.targets import explain_stored
 from outbox_core.operations.masking import ShownCharge, call_for_display, charges_for_display
 from outbox_core.operations.tasks.latest_steps import with_latest_steps
 from outbox_core.operations.tasks.lookup import find_task, with_arguments

@@ -60,7 +60,8 @@ if (pid := os.fork()) == 0:
 assert os.waitpid(pid, 0)[1] == 0
 """
 WITH_A_FAKE_DATETIME = """
-import datetime
+import datetime, sys
+sys.modules.update(dict.fromkeys(("django", "psycopg", "sqlalchemy", "opentelemetry", "flower")))  # They are extras.
 from outbox_core.engine.store.store import import_all_parts
 datetime.datetime = type("FakeDatetime", (datetime.datetime,), {})  # As freezegun does.
 import_all_parts()

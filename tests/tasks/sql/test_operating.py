@@ -38,7 +38,7 @@ def test_consumers_stay_in_mongodb_for_someone_who_only_relays(site):
     site.cli("consumers register --tenant acme index --start beginning")
     site.cli("pause consumer --tenant acme index --why maintenance")
     for outbox in (site.open(), site.open(postgres_url=None), site.open(postgres_url=site.owner)):
-        assert outbox.lifecycle is outbox.store
+        assert outbox.lifecycle is outbox.cards_database
         assert [pause.why for pause in outbox.paused()] == ["maintenance"]
         assert list(outbox.tenants(having="consumers")) == ["acme"]
         outbox.prune()
@@ -64,10 +64,10 @@ def test_consumers_stay_in_a_schema_that_is_in_use_whatever_the_role_may_read(si
 
 def test_the_consumers_location_is_remembered_and_its_setting_needs_no_connection(site, monkeypatch):
     outbox = site.open()
-    assert outbox.lifecycle is outbox.store
+    assert outbox.lifecycle is outbox.cards_database
     outbox.close()
     monkeypatch.delattr(Database, "connect")
-    assert outbox.lifecycle is outbox.store
+    assert outbox.lifecycle is outbox.cards_database
     observing = site.open(postgres_table="tasks")
     assert observing.lifecycle is observing.postgres
 
