@@ -14,9 +14,10 @@ from outbox_core import Card, Limit, Pause, Resumed, Signal, Start
 from outbox_core.common.pickles import MOVED, STORED_AS, former_modules
 from outbox_core.engine.model.call_messages import ENCODED
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
+from outbox_core.errors import InboxFullError
 from outbox_core.settings import Settings
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.signals.delivering import InboxFullError
+from outbox_core.tasks.signals.delivering import CancelledRecipientError
 from outbox_core.tasks.sql.fingerprints import Fingerprint
 from outbox_core.tasks.values.encoding import from_plain, to_plain
 from outbox_core.tasks.values.errors import decode_error, encode_error
@@ -101,9 +102,10 @@ def test_a_stored_signal_is_restored():
 
 def test_a_moved_error_keeps_its_name_in_steps():
     app = Celery(set_as_current=False)
-    text = encode_error(app, "json", InboxFullError("it is full"))
-    assert "outbox_core.tasks.steps.delivering.InboxFullError" in text
-    assert type(decode_error(app, "json", text)) is InboxFullError
+    text = encode_error(app, "json", CancelledRecipientError("it has ended"))
+    assert "outbox_core.tasks.steps.delivering.CancelledRecipientError" in text
+    assert type(decode_error(app, "json", text)) is CancelledRecipientError
+    assert type(decode_error(app, "json", text.replace("CancelledRecipient", "InboxFull"))) is InboxFullError
 
 
 def test_a_failed_tasks_error_names_a_former_module():
