@@ -8,12 +8,14 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import AskRefusedError, CallEndedError, InvalidInputError, NoReplyYetError, StepTimeoutError
+from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.workflows.pages import PAGE_STEPS
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.store.steps_mongo import StepWrites
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.store.results import MongoResults
 from tests.tasks.flows import Flows
+from tests.tasks.signals.windows import limit_window
 from tests.waiting import wait_until
 from tests.workflows.releases import OPERATOR, Service
 from tests.workflows.small_pages import pages_of_two_steps
@@ -150,8 +152,7 @@ def test_the_id_of_a_signal_for_wait_for_outlasts_the_receipts_of_a_page(kit_ser
 
 
 def test_wait_for_goes_past_the_limit_on_unread_signals(service, monkeypatch):
-    for module in ("workflows.table", "tasks.signals.delivering"):
-        monkeypatch.setattr(f"outbox_core.{module}.MAX_SIGNALS", 3)
+    limit_window(monkeypatch, 3)
     service.start(lambda step: [step.wait_for("add") for _ in range(9)])
     send(service, range(3))
     assert [step.get("taken") for step in document(service)["steps"].values()] == [None] * 4
@@ -218,14 +219,14 @@ def test_a_closed_inbox_refuses_signals_and_later_waits_end_at_once(kit_service,
 
 @pytest.mark.parametrize("method", ["close_inbox", "deliver"])
 def test_a_signal_that_races_with_the_close_is_either_read_or_refused(kit_service, kit, monkeypatch, method):
-    write = getattr(StepWrites, method)
+    write = getattr(MongoEffectStore, method)
 
-    def after_the_other(*args):
-        monkeypatch.setattr(StepWrites, method, write)
+    def after_the_other(*args, **options):
+        monkeypatch.setattr(MongoEffectStore, method, write)
         kit_service.flows.work() if method == "deliver" else kit_service.outbox.signal("one", "add", 1)
-        return write(*args)
+        return write(*args, **options)
 
-    monkeypatch.setattr(StepWrites, method, after_the_other)
+    monkeypatch.setattr(MongoEffectStore, method, after_the_other)
     kit_service.release(closing)
     kit_service.task.apply_async(task_id="one")
     if method == "deliver":

@@ -13,7 +13,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from outbox_core import EffectNotFoundError, InvalidInputError, StepTimeoutError
 from outbox_core.common.limits import Limits
 from outbox_core.engine.store.announcing import Announcing, Inserted
-from outbox_core.engine.workflows.steps import MAX_SIGNALS
+from outbox_core.engine.workflows.store.inbox_mongo import Inboxes
 from outbox_core.engine.workflows.store.steps_mongo import StepWrites
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.testing import OutboxTest
@@ -185,14 +185,17 @@ def test_concurrent_senders_and_a_worker_lose_and_repeat_nothing(app):
     assert sorted(flows.result(result)) == list(range(24))
 
 
-def test_the_threads_of_a_process_do_not_race_to_signal_a_task(app, kit, monkeypatch):
-    deliver = StepWrites.deliver
-    monkeypatch.setattr(StepWrites, "deliver", lambda *args: time.sleep(0.002) or deliver(*args))
+@pytest.mark.parametrize("has_id", [False, True])
+def test_the_threads_of_a_process_do_not_race_to_signal_a_task(app, kit, monkeypatch, has_id):
+    deliver = Inboxes.deliver
+    monkeypatch.setattr(Inboxes, "deliver", lambda *args, **options: time.sleep(0.002) or deliver(*args, **options))
     flows = Flows(app)
     result = collector(flows, 16).delay()
     began = kit.now
     with ThreadPoolExecutor(8) as senders:
-        assert all(senders.map(lambda n: app.outbox.signal(result.id, "item", n), range(16)))
+        assert all(
+            senders.map(lambda n: app.outbox.signal(result.id, "item", n, signal_id=n if has_id else None), range(16))
+        )
     assert kit.now == began  # The pause before a retry would have moved the clock.
     kit.drain_and_run_all()
     assert sorted(result.get()) == list(range(16))
@@ -277,22 +280,14 @@ def test_bad_signals_are_refused(flows):
     for says, arguments in refused.items():
         with pytest.raises(InvalidInputError, match=says):
             outbox.signal(*arguments)
-    for _ in range(8):
-        outbox.signal(waiting.id, "other", "x" * 250_000)
-    with pytest.raises(InvalidInputError, match="2097152 bytes"):
-        outbox.signal(waiting.id, "other", "x" * 250_000)
-    assert flows.row(waiting)["received"] == 8
+    assert "received" not in flows.row(waiting)
 
 
-def test_the_number_of_signals_is_limited(timed, monkeypatch):
-    assert MAX_SIGNALS == 1_000
-    monkeypatch.setattr("outbox_core.tasks.signals.delivering.MAX_SIGNALS", 2)
-    outbox = timed.app.outbox
-    result = collector(timed, 1).delay()
-    outbox.signal(result.id, "other")
-    outbox.run_in_transaction("default", lambda _: outbox.signal(result.id, "other"))
-    with pytest.raises(InvalidInputError, match="at most 2 signals"):
-        outbox.signal(result.id, "item")
+def test_a_task_has_at_most_two_mebibytes_of_signals_in_its_document(flows):
+    waiting = collector(flows, 1).delay()
+    assert [flows.app.outbox.signal(waiting.id, "other", "x" * 250_000) for _ in range(9)] == [*[True] * 8, None]
+    flows.work()
+    assert len(flows.row(waiting)["signals"]) == 8
 
 
 def test_a_worker_is_notified_when_a_signal_makes_a_task_due(app, mongo_harness):

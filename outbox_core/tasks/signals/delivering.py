@@ -100,7 +100,8 @@ class Sending:
         clock, limits = self.runtime.clock, self.runtime.limits
 
         def in_turn() -> _T:
-            with _turn(tenant_id, whom, limits.op_timeout.total_seconds() / 2) if self.may_repeat else nullcontext():
+            may_race = self.may_repeat or not self.signal.is_small
+            with _turn(tenant_id, whom, limits.op_timeout.total_seconds() / 2) if may_race else nullcontext():
                 return send()
 
         return retry_transient(clock, clock.monotonic() + limits.gap_grace.total_seconds(), in_turn)

@@ -12,7 +12,7 @@ from outbox_core import InvalidInputError, NoReplyYetError, install
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.errors import ContentionError
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.tasks.signals import delivering
+from outbox_core.tasks.signals import routes
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
 from tests.workflows.releases import OPERATOR
@@ -110,7 +110,7 @@ def test_a_repeated_id_starts_no_call_after_the_first_has_ended(flows, send):
 def test_a_sender_that_loses_the_race_to_start_a_call_learns_whether_its_signal_was_kept(
     carts, monkeypatch, conflicts, value, is_accepted
 ):
-    enqueue_tasks, enqueue = delivering.enqueue_tasks, MongoEffectStore.enqueue
+    enqueue_tasks, enqueue = routes.enqueue_tasks, MongoEffectStore.enqueue
     errors = [ContentionError("write conflict")] * conflicts
 
     def conflict(*args, **options):
@@ -119,12 +119,12 @@ def test_a_sender_that_loses_the_race_to_start_a_call_learns_whether_its_signal_
         return enqueue(*args, **options)
 
     def lose(*args):
-        monkeypatch.setattr(delivering, "enqueue_tasks", enqueue_tasks)
+        monkeypatch.setattr(routes, "enqueue_tasks", enqueue_tasks)
         assert carts.add("tea", signal_id="order") is True
         monkeypatch.setattr(MongoEffectStore, "enqueue", conflict)
         return enqueue_tasks(*args)
 
-    monkeypatch.setattr(delivering, "enqueue_tasks", lose)
+    monkeypatch.setattr(routes, "enqueue_tasks", lose)
     assert carts.add(value, signal_id="order") is is_accepted
     assert not errors
     assert carts.work() == [["tea"]]
@@ -239,21 +239,6 @@ def test_an_ask_says_that_its_call_has_failed(timed):
     timed.broken.add("oil")
     with pytest.raises(NoReplyYetError, match="has failed"):
         carts.outbox.ask(carts.task.s("ann"), "add", "oil")
-
-
-def test_a_committed_signal_waits_for_room_in_the_inbox(timed, kit, monkeypatch):
-    monkeypatch.setattr(delivering, "MAX_SIGNALS", 1)
-    carts = Carts(timed)
-
-    def slow(task, _cart_id):
-        task.step.sleep("start", "5s")
-        return [task.step.receive("next", ["add"]).value for _ in range(3)]
-
-    carts.task = timed.flow(slow, unique_key=str, unique_until="finished")
-    result = carts.task.delay("ann")
-    carts.add_in_transaction("tea", "jam", "rye")
-    kit.run_for("1m")
-    assert timed.result(result) == ["tea", "jam", "rye"]
 
 
 def test_an_ask_gets_its_reply_again_after_the_call_has_ended(timed, kit):

@@ -54,8 +54,7 @@ _FIELDS = (
 )  # fmt: skip
 
 _CONCURRENT_SIGNALS = 32
-_SMALL_BYTES = 16 * 1024
-"""A small signal that cannot be a repetition is written even if that many others have arrived since its read."""
+"""A small signal that cannot be a repetition is written even if this many others have arrived since its read."""
 
 
 class Entity(NamedTuple):
@@ -184,7 +183,7 @@ class Inboxes(UniqueKeys):
         that `is_new` cannot be among those arrivals, and so tolerates a few.
         """
         query = {**self._task(recipient.task_id), "received": recipient.received or None}
-        if is_new and signals[0].size <= _SMALL_BYTES:
+        if is_new and signals[0].is_small:
             is_recent = {"$lte": [RECEIVED, recipient.received + _CONCURRENT_SIGNALS]}
             is_unchanged = {"$eq": [RECEIVED, recipient.received]}
             is_open = {"$and": [is_recent, {"$not": [IS_ENDING]}, {"$not": [IS_CLOSED]}]}

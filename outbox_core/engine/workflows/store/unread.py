@@ -97,7 +97,8 @@ def leave_signals(effects: MongoEffectStore, effect_ids: Sequence[str]) -> None:
             effects.remove_signals(task, list(calls))
         if workflow.waiting_lines:
             effects.release_lines(task, workflow)
-        if names := [one.name for at, one in workflow.unread_by_position().items() if at not in calls]:
+        unread = workflow.unread_by_position().items()
+        if names := [one.name for at, one in unread if at not in calls or calls[at].error]:
             listed = ", ".join(map(repr, dict.fromkeys(names)))
             _log.warning(
                 "task %s has ended without reading %d of its signals: %.500s", task.task_id, len(names), listed
