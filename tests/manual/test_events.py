@@ -96,7 +96,7 @@ def test_the_guide_takes_an_order_to_its_receipt(shop: Shop) -> None:
 def test_the_command_makes_the_same_subscription(shop: Shop) -> None:
     shop.python(SUBSCRIBE)
     (shown,) = re.findall(r"^outbox subscriptions add .+", GUIDE, re.MULTILINE)
-    shop.python("from shop.orders import outbox; outbox.tenant('acme').subscriptions.remove('receipts')")
+    shop.python("from shop.orders import outbox; outbox.unsubscribe('acme', 'receipts')")
     assert "receipts matches events" in shop.command(shown)
     shop.python("from shop.orders import place_order; place_order('18')")
     assert "Order 18" in shop.python(WORK)
