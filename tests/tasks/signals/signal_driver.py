@@ -1,23 +1,46 @@
 """Run an entity on the test kit. Senders, operators and crashes come between any two commands of another process."""
 
 import contextvars
+import sys
 import threading
 from collections import deque
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from unittest.mock import patch
 
-from outbox_core import AskRefusedError, CallEndedError, NoReplyYetError
-from outbox_core.errors import ContentionError, RunCancelledError
+from outbox_core.errors import RunCancelledError
 from outbox_core.local.memory.collection import Collection
-from tests.tasks.signals.signal_programs import NAMES, SENDERS
+from outbox_core.running import moving_signals
+from tests.tasks.signals.signal_rows import Table
+from tests.tasks.signals.signal_senders import Senders
 from tests.workflows.driver import OPERATOR, KitDriver
 from tests.workflows.small_pages import pages_for
 
 _ROUNDS = 60
-_ASKED_AGAIN = 4
+_SETTLING_ROUNDS = 400
+_ASKED_AGAIN = 3
 _MAX_CRASHES = 2
 """More in a row would fail the call."""
+
+_SOON = timedelta(minutes=1)
+_DELIVERIES = ("outbox.signal", "outbox.signal_entity")
+
+
+@contextmanager
+def small_limits(limits):
+    """Patch the limits wherever signals are stored or moved.
+
+    A line that waits for room does not look again by itself, because that would hide a missing wake-up.
+    """
+    packages = ("outbox_core.engine.workflows", "outbox_core.workflows", "outbox_core.tasks.signals")
+    modules = [moving_signals, *(module for name, module in sys.modules.items() if name.startswith(packages))]
+    never = moving_signals._Pause(timedelta(days=1), timedelta(days=1))
+    with ExitStack() as stack:
+        for module in modules:
+            for name, value in {**limits, "_FOR_ROOM": never}.items():
+                if hasattr(module, name):
+                    stack.enter_context(patch.object(module, name, value))
+        yield
 
 
 class SignalDriver(KitDriver):
@@ -29,24 +52,29 @@ class SignalDriver(KitDriver):
         self.thread = threading.current_thread()
         self.processes = []
         self.is_killed = False
-        self.sent = {}
         self.settle_all = self.kit.outbox.settle_all
+        self.table = Table(self.kit, self.moment)
+        self.senders = Senders(self)
+        self.send, self.ask = self.senders.send, self.senders.ask
 
     def run(self):
         operation = Collection._operation
 
         def after_a_moment(*args):
-            if threading.current_thread() is self.thread and self.processes:
-                self.moment()
+            self.moment()
             return operation(*args)
 
         with (
             pages_for(self.program["seed"]),
+            small_limits(self.program["limits"]),
+            self.table.installed() if self.program["has_sql"] else nullcontext(),
             patch.object(Collection, "_operation", after_a_moment),
-            patch.object(self.kit.outbox, "settle_all", self.work),  # An `ask` calls it.
+            patch.object(self.kit.outbox, "settle_all", self.work_for_ask),
             patch("outbox_core.tasks.result_polling._ROUND_S", 0),
         ):
-            self.app.tasks["entity"].apply_async((0,), task_id=self.root, tenant=self.tenant)
+            self.ledger.write("limits", **self.program["limits"])
+            if self.root == "workflow" or self.dice.random() < 0.4:
+                self.app.tasks[self.root].apply_async((0,), task_id=self.root, tenant=self.tenant)
             while self.actions:
                 if self.dice.random() < 0.6:
                     self.work()
@@ -55,63 +83,110 @@ class SignalDriver(KitDriver):
                         self.wait()
                 if self.actions:
                     self.act(self.actions.popleft())
-                if self.row(self.root).get("done_at") and self.row(self.root)["state"] == "done":
+                if self.root == "workflow" and self.has_finished(self.root):
                     self.actions = deque(list(self.actions)[:2])
             self.finish()
         return self.ledger.read()
 
     def finish(self):
-        """Retry and signal the call until it has ended, ask again, and note what an operator sees."""
+        """End all calls, ask again, have the failed calls send their signals again, and note what an operator sees."""
+        self.end_calls()
+        for signal in self.senders.repeatable()[:_ASKED_AGAIN]:
+            self.ask(signal)
+        self.end_calls()
+        self.ledger.write("kept", signals=self.kept())
+        self.outbox.find_tasks(name="outbox.signal_entity", state="failed", tenant=self.tenant).change(
+            "retry", **OPERATOR
+        )
+        self.end_calls()
+        states = self.states()
+        calls = {}
+        for call in self.calls():
+            explanation = self.explanation(call)
+            calls[call] = {
+                "state": states[call],
+                "unread": [signal.value.strip('"') for signal in explanation.signals],
+                "in_steps": [step.value.strip('"') for step in explanation.steps],
+            }
+        unfinished = [row["bot_id"] for row in self.rows() if row["state"] not in {"done", "failed"}]
+        self.ledger.write("end", calls=calls, kept=self.kept(), unfinished=unfinished, children=self.children())
+
+    def end_calls(self):
+        """Retry and signal the calls until all have ended."""
         for _ in range(_ROUNDS):
             self.settle()
-            state = self.states()[self.root]
             self.note_wait()
-            if state == "failed":
+            if self.failed_call():
                 self.retry()
-            elif state == "suspended":
-                self.send(name=self.dice.choice(self.explanation().wait.signal_names))
+            elif row := self.waiting_call():
+                names = self.explanation(row["event_id"]).wait.signal_names
+                self.send(name=self.dice.choice(names), to=row["event_id"])
             else:
                 break
-        for signal_id in list(self.sent)[:_ASKED_AGAIN]:
-            self.ask(signal_id)
-        self.settle()
-        explanation = self.explanation()
-        failed = self.outbox.find_tasks(name="outbox.signal", state="failed", tenant=self.tenant)
-        messages = [self.row(task.task_id)["message"] for task in failed]
-        self.ledger.write(
-            "end",
-            state=state,
-            unread=[signal.signal_id for signal in explanation.signals],
-            in_steps=[step.value.strip('"') for step in explanation.steps],
-            undelivered=[one for one in self.sent if any(f'"{one}"' in message for message in messages)],
-            children=self.children(),
-        )
+
+    def settle(self):
+        """Let time pass until only a sender or an operator can change anything."""
+        for _ in range(_SETTLING_ROUNDS):
+            self.relay()
+            self.work()
+            due = min((row["not_before"] for row in self.rows() if row["state"] == "pending"), default=None)
+            if due is None or due > self.kit.now + _SOON or self.failed_call():
+                return
+            self.kit.advance(max(due - self.kit.now, timedelta(milliseconds=300)))
+        self.ledger.write("restless")
+        self.actions.clear()
 
     def note_wait(self):
-        """Note that the call waits for a signal, although the worker is idle."""
-        row = self.row(self.root)
-        is_waiting = row["state"] == "pending" and row.get("waits_for", "").startswith(("receive:", "wait_for:"))
-        if is_waiting and row["not_before"] > self.kit.now and not self.is_delivering():
-            self.ledger.write("waiting")
+        """Note that a call waits for a signal, although the worker is idle and no signal is about to move."""
+        pending = [row for row in self.rows() if row["bot_id"] in _DELIVERIES and row["state"] == "pending"]
+        is_moving = self.table.rows or any(row["not_before"] < self.kit.now + _SOON for row in pending)
+        if (row := self.waiting_call()) and not is_moving:
+            self.ledger.write("waiting", call=row["event_id"])
 
-    def explanation(self):
-        return self.outbox.task(self.root, tenant=self.tenant).explanation
+    def explanation(self, call):
+        return self.outbox.task(call, tenant=self.tenant).explanation
 
     def rows(self):
         return self.storage.documents("trigger_effects").values()
 
-    def row(self, task_id):
-        return next(row for row in self.rows() if row["event_id"] == task_id)
+    def call_rows(self):
+        return sorted((row for row in self.rows() if row["bot_id"] == self.root), key=lambda row: row["created_at"])
+
+    def calls(self):
+        return [row["event_id"] for row in self.call_rows()]
+
+    def waiting_call(self):
+        pending = (row for row in self.call_rows() if row["state"] == "pending" and row["not_before"] > self.kit.now)
+        return next((row for row in pending if row.get("waits_for", "").startswith(("receive:", "wait_for:"))), None)
+
+    def failed_call(self):
+        failed = (row["event_id"] for row in self.call_rows() if row["state"] == "failed")
+        return next((call for call in failed if not self.has_finished(call)), None)
+
+    def has_finished(self, call):
+        return self.ledger.count("finished", call=call, is_last=True)
+
+    def kept(self):
+        """Return the signals that failed calls hold, with their errors."""
+        failed = [row for row in self.rows() if row["bot_id"] in _DELIVERIES and row["state"] == "failed"]
+        texts = [(row["message"], row["last_error"]) for row in failed] + [(one, "set aside") for one in self.table.refused]
+        sent = self.senders.sent
+        return {one: error for one in sent for text, error in texts if f'"{one}"' in text.replace("\\", "")}
 
     def children(self):
         return sorted(row["event_id"] for row in self.rows() if row["bot_id"] == "child")
+
+    def is_delivering(self):
+        """Return whether a signal is on its way. The worker then needs the key that a sender's transaction locks."""
+        return any(row["bot_id"] in _DELIVERIES and row["state"] not in {"done", "failed"} for row in self.rows())
 
     # Processes
 
     def moment(self):
         """Kill the current process or interrupt it, sometimes. One that holds a lock would only make the other wait."""
+        if threading.current_thread() is not self.thread or not self.processes:
+            return
         may_interrupt = len(self.processes) < 3 and not self.storage.holders
-        last = self.ledger.read()[-1] if self.ledger.read() else {"kind": ""}
         draw = self.dice.random() / self.program["races"]
         if self.is_killed or not self.actions:
             pass
@@ -122,10 +197,11 @@ class SignalDriver(KitDriver):
                 self.ledger.write("crash", process=self.processes[-1])
         elif draw < 1 and may_interrupt:
             contextvars.Context().run(self.act, self.actions.popleft())
-        elif draw < 4 and may_interrupt and last["kind"] in {"reached", "sending"}:  # Most races are in these.
-            is_worker_next = "worker" not in self.processes and draw < 3
-            for rival in [self.wait_and_work] if is_worker_next else [self.send] * self.dice.randint(1, 2):
-                contextvars.Context().run(rival)
+        elif draw < 3 and may_interrupt and self.ledger.read()[-1]["kind"] in {"reached", "sending", "finished"}:
+            # Most races are in these.
+            is_worker_next = "worker" not in self.processes and draw < 2.5
+            if is_worker_next or len(self.senders.sent) < 40:
+                contextvars.Context().run(self.wait_and_work if is_worker_next else self.send)
         if self.is_killed:
             raise RunCancelledError
 
@@ -149,6 +225,8 @@ class SignalDriver(KitDriver):
 
     def work(self):
         """There is one worker, which is replaced when it is killed."""
+        if self.dice.random() < 0.5:
+            self.relay()
         while "worker" not in self.processes:
             with self.process("worker"):
                 self.settle_all()
@@ -158,71 +236,30 @@ class SignalDriver(KitDriver):
             with self.process("operator"):
                 self.outbox.tenant(self.tenant).effects.reclaim()
 
+    def work_for_ask(self):
+        """An `ask` calls this once it has sent its signal, and then looks for the reply once."""
+        self.work()
+        self.ledger.write("looking")
+
+    def relay(self):
+        if self.table.rows and "relay" not in self.processes and not self.storage.holders:
+            with self.process("relay"):
+                self.table.relay()
+
     def wait(self):
         self.kit.advance(timedelta(seconds=self.dice.choice([0.3, 1.1, 3.1])))
-
-    # Senders
-
-    @contextmanager
-    def sending(self, signal_id, name, how):
-        """Yield a new signal's id, or an earlier one's. A killed sender notes no end."""
-        if signal_id is None and name is None and self.sent and self.dice.random() < 0.2:
-            signal_id = self.dice.choice(list(self.sent))
-        signal_id = signal_id or f"{self.dice.choice(SENDERS)}-{len(self.sent)}"
-        name = self.sent.setdefault(signal_id, name or self.dice.choice(NAMES))
-        attempt = {"signal": signal_id, "name": name, "how": how, "began": len(self.ledger.read())}
-        self.ledger.write("sending", **attempt)
-        with self.process("sender"):
-            try:
-                yield signal_id, attempt
-            except CallEndedError as error:
-                self.ledger.write("unanswered" if error.was_delivered else "refused", **attempt)
-            except NoReplyYetError:
-                self.ledger.write("unanswered", **attempt)
-            except ContentionError:  # It has stalled for longer than it retries.
-                self.ledger.write("gave up", **attempt)
-            except LookupError:
-                self.ledger.write("rolled back", **attempt)
-            else:
-                self.ledger.write("accepted", **attempt)
-
-    def send(self, name=None):
-        how = self.dice.choices(["direct", "commit", "rollback"], [6, 3, 1])[0]
-        with self.sending(None, name, how) as (signal_id, attempt):
-
-            def body(session=None):
-                options = {"signal_id": signal_id, "tenant": self.tenant, "session": session}
-                assert self.outbox.signal(self.root, attempt["name"], signal_id, **options) is not False
-                if how == "rollback":
-                    raise LookupError
-                if how == "commit" and self.dice.random() < 0.3 and not self.is_delivering():
-                    contextvars.Context().run(self.wait_and_work)
-
-            body() if how == "direct" else self.outbox.run_in_transaction(self.tenant, body)
-
-    def is_delivering(self):
-        """Return whether a signal is on its way. The worker then needs the key that a sender's transaction locks."""
-        return any(row["bot_id"] == "outbox.signal" and row["state"] not in {"done", "failed"} for row in self.rows())
 
     def wait_and_work(self):
         self.wait()
         self.work()
 
-    def ask(self, repeated=None):
-        with self.sending(repeated, None, "ask") as (signal_id, attempt):
-            options = {"signal_id": signal_id, "tenant": self.tenant}
-            try:
-                attempt["answer"] = ["value", self.outbox.ask(self.root, attempt["name"], signal_id, **options)]
-            except AskRefusedError as error:
-                attempt["answer"] = ["error", str(error)]
-
     # Operators
 
     def retry(self):
         """Retry the failed call as it is, from the start, or from one of its steps."""
-        if self.row(self.root)["state"] != "failed":
+        if not (call := self.failed_call()):
             return
-        labels = [step.label for step in self.explanation().steps]
+        labels = [step.label for step in self.explanation(call).steps]
         # A `wait_for` is noted under the name of the step after it.
         names = [label.removeprefix("after ") for label in labels]
         choices = [at for at, label in enumerate(labels) if label.startswith("step ")]
@@ -232,17 +269,18 @@ class SignalDriver(KitDriver):
         elif draw < 0.7 and choices:
             first = self.dice.choice(choices)
             options, kept = {"from_step": labels[first]}, names[:first]
-        self.ledger.write("retried", kept=kept)
-        report = self.outbox.find_tasks(self.root, tenant=self.tenant).change("retry", **OPERATOR, **options)
+        self.ledger.write("retried", call=call, kept=kept, error=self.outbox.task(call, tenant=self.tenant).error)
+        report = self.outbox.find_tasks(call, tenant=self.tenant).change("retry", **OPERATOR, **options)
         assert report.settled == 1, report
 
     def stop(self):
-        if self.ledger.count("stopping"):
+        unfinished = [row["event_id"] for row in self.call_rows() if row["state"] != "done"]
+        if not unfinished or self.ledger.count("stopping", call=unfinished[-1]):
             return
-        self.ledger.write("stopping")
+        call = unfinished[-1]
+        self.ledger.write("stopping", call=call)
         if self.dice.random() < 0.5:
-            is_stopped = self.outbox.revoke(self.root, tenant=self.tenant)
+            is_stopped = self.outbox.revoke(call, tenant=self.tenant)
         else:
-            is_stopped = self.outbox.find_tasks(self.root, tenant=self.tenant).change("cancel", **OPERATOR).settled
-        if is_stopped:
-            self.ledger.write("stopped", children=self.children())
+            is_stopped = self.outbox.find_tasks(call, tenant=self.tenant).change("cancel", **OPERATOR).settled
+        self.ledger.write("stopped", call=call, is_stopped=bool(is_stopped), children=self.children())
