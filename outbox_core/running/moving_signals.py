@@ -44,7 +44,10 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.run")
 
-_ROUNDS = 3
+_PAGE = 250
+"""A page takes two writes for each signal, which must end within the time limit of a command on a busy server."""
+
+_ROUNDS = 4
 _MAX_ROUNDS = 20
 """A run ends after the first number once its own signal has moved, and gives way to other work after the second."""
 
@@ -119,7 +122,7 @@ class _Mover:
         """Move or refuse some signals, and return whether more may wait. Raises _Blocked."""
         # A call that has ended before this read has put its unread signals into the line.
         self._entity = self._effects.entity(self._unique_key) if self._unique_key else Entity()
-        read, has_more = self._effects.waiting_signals(self._line, MAX_SIGNALS)
+        read, has_more = self._effects.waiting_signals(self._line, _PAGE)
         if not read:
             return False
         first = read[0]

@@ -41,6 +41,7 @@ def register(app):
 @pytest.mark.parametrize("total", [5_000, pytest.param(100_000, marks=pytest.mark.soak)])
 def test_each_signal_of_a_backlog_is_read_once_and_in_order(deploy, replica_set, record_property, total):
     shop = deploy(replica_set)
+    shop.use_default_limits()
     shop.app.outbox.ensure_schema()
     with (shop.folder / "tasks.py").open("a") as tasks:
         tasks.write(f"from {__name__} import register\nregister(app)\n")

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 _FIELDS = ["bot_id", "message", "position", "created_at", "error_class", AWAITS_RELAY, WAITING_SIGNAL]
 _IN_ORDER = [("position", 1), ("_id", 1)]
-_BATCH = 250
 _RECOUNT = timedelta(seconds=10)
 _REFUSALS = {CallEndedError.__name__, InvalidInputError.__name__}
 
@@ -68,7 +67,7 @@ class SignalLines(EffectCollections):
         # Blocked calls are read first, so one that gets the key between the two reads is not missed.
         blocked = {**own, "state": State.BLOCKED.value}
         with translated():
-            with effects.find(blocked, _FIELDS, sort=_IN_ORDER, hint="ordered", batch_size=min(limit, _BATCH)) as rows:
+            with effects.find(blocked, _FIELDS, sort=_IN_ORDER, hint="ordered", batch_size=limit) as rows:
                 for document in rows:
                     size += add(document)
                     if len(found) >= limit or size > MAX_SIGNAL_BYTES:
