@@ -28,6 +28,7 @@ from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, WaitingSigna
 from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, StepKind, Wait, Workflow, wait_target
 from outbox_core.engine.workflows.store.inbox_mongo import Entity
 from outbox_core.errors import CallEndedError, DefinitiveError, EffectNotFoundError, InvalidInputError
+from outbox_core.running.order import relayed_until
 from outbox_core.tasks.canvas.unreached import still_to_come
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.signals.delivering import check_duplicate
@@ -38,6 +39,7 @@ from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from datetime import datetime
 
     from outbox_core.engine.workflows.steps import Recipient
     from outbox_core.tasks.claimed import ClaimedTask
@@ -128,6 +130,9 @@ class _Mover:
         first = read[0]
         page = [first, *takewhile(lambda one: self._goes_with(first, one), read[1:])]
         is_all = len(page) == len(read) and not has_more
+        if first.awaits_relay:
+            self._follow_relay(first.awaits_relay)
+            return True
         if not first.signal.name:
             self._finish(page, InvalidInputError("the call is damaged, so its signal cannot be read"))
         elif self._was_cancelled(first):
@@ -139,8 +144,15 @@ class _Mover:
             return self._move_to_entity(page, is_all=is_all)
         return not is_all
 
+    def _follow_relay(self, sent_at: datetime) -> None:
+        """Put the signals that were in PostgreSQL at that time ahead of those that wait for them. Raises _Blocked."""
+        until = relayed_until(self._run, self._app.outbox)
+        if until is None or until < sent_at:
+            raise _Blocked("earlier signals wait for the relay", _FOR_END, self._run.now() - sent_at)
+        self._effects.place_relayed(self._line, self._run.effect.effect_id, until)
+
     def _goes_with(self, first: WaitingSignal, other: WaitingSignal) -> bool:
-        """Return whether two signals have the same fate. One that may follow rows in PostgreSQL must hold the key."""
+        """Return whether two signals have the same fate. One that may follow rows in PostgreSQL waits for those."""
         if other.awaits_relay or other.task_id != first.task_id or bool(other.signal.name) != bool(first.signal.name):
             return False
         return self._was_cancelled(other) == self._was_cancelled(first)
@@ -223,7 +235,10 @@ class _Mover:
             text = unread_error(recipient.task_id, page[0].signal, "has ended before it had read")
             self._write(recipient, workflow, page, refusal=CallEndedError(text))
         elif one := self._first_awaited(recipient, page[0], awaited):
-            self._write(recipient, workflow, [one])
+            if one.awaits_relay:
+                self._follow_relay(one.awaits_relay)
+            else:
+                self._write(recipient, workflow, [one])
         elif self._line in workflow.waiting_lines:
             raise self._blocked_by(recipient, "its task has other signals to read", _FOR_ROOM)
         else:  # The task may begin a wait before it learns of the line, so the next round looks again.

@@ -55,7 +55,7 @@ def give_way(run: ClaimedTask, outbox: Any) -> Rerouted | None:
 
 def _follow_relay(run: ClaimedTask, outbox: Any, called_at: datetime) -> Rerouted:
     """Wait until the relay has caught up with the call. Then put the relayed calls in order, and pass the key again."""
-    until = _relayed_until(run, outbox)
+    until = relayed_until(run, outbox)
     if until is None or until < called_at:
         return _put_back(run, min(max((run.now() - called_at) / 10, _SHORTEST_WAIT), _LONGEST_WAIT))
     # A call by name is numbered when it is relayed, so it can have any position up to the present.
@@ -87,7 +87,7 @@ def _has_started(run: ClaimedTask) -> bool:
     return bool(has_progress or run.effect.queue.is_paged or run.call.retries)
 
 
-def _relayed_until(run: ClaimedTask, outbox: Any) -> datetime | None:
+def relayed_until(run: ClaimedTask, outbox: Any) -> datetime | None:
     """Return the time before which no call that may have the key waits in PostgreSQL, or None if that is not known.
 
     Later rows do not count, because a busy key may always have one. A worker without access does not wait.

@@ -65,8 +65,8 @@ class WaitingSignal:
     """Whether its sender has seen that the entity had no call."""
     was_retried: bool = False
     """Whether it has failed, and an operator has sent it again."""
-    awaits_relay: bool = False
-    """Whether earlier signals may still wait in PostgreSQL."""
+    awaits_relay: datetime | None = None
+    """When it was stored, if earlier signals may still wait in PostgreSQL."""
     counted_bytes: int | None = None
     """What it has added to the tally of its line, if anything."""
 

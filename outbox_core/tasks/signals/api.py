@@ -151,9 +151,12 @@ class SignalMethods(OutboxBase):
             if self._stored_in_sql(within, rows):
                 return None
             texts = texts_of_keys([call, delivery])
-            is_in_sql = within is None and self._stored_behind_rows(texts, rows, can_wait=True)
+            if within is None:
+                is_in_sql = self._stored_behind_rows(texts, rows, can_wait=True)
+            else:  # A MongoDB transaction cannot add a row.
+                is_in_sql = False if self._rows_wait(texts) is False else None
             if is_in_sql is None:
-                enqueue_tasks(self.store, self.runtime, [awaiting_relay(delivery)])
+                enqueue_tasks(self.store, self.runtime, [awaiting_relay(delivery)], within)
             if is_in_sql is not False:
                 return None
         return send_to_entity(sending(), call)

@@ -58,6 +58,11 @@ class Table:
         self.moment()
         return any(text in payload for _id, payload, _at in self.rows for text in texts)
 
+    def find(self, text):
+        self.moment()
+        found = (SqlRow(row_id, payload, self.kit.now - at) for row_id, payload, at in self.rows if text in payload)
+        return next(found, None)
+
     def has_row_older_than(self, age):
         self.moment()
         return any(self.kit.now - at > age for _id, _payload, at in self.rows[:1])

@@ -1,5 +1,7 @@
 """Orders of events in which the seeded model of signals has found a fault."""
 
+from datetime import timedelta
+
 import pytest
 
 from tests.tasks.signals.signal_rows import Table
@@ -15,3 +17,18 @@ def test_a_wait_for_several_names_reads_a_backlog_in_order(box):
     send(box.outbox, "transaction", entity, range(12))
     send(box.outbox, "transaction", entity, ["last"], "end")
     assert box.read() == [[*range(12), "last"]]
+
+
+@pytest.mark.parametrize("others", [0, 1, 9])
+def test_a_signal_in_a_mongodb_transaction_follows_those_that_wait_for_the_relay(box, kit, others):
+    entity, table = box.define(lambda _task, take: [take(["end"]), take(["end"])]), Table(kit, lambda: None)
+    with table.installed():
+        send(box.outbox, "transaction", entity, range(others))
+        kit.advance(timedelta(seconds=1))
+        with table.transaction() as session:
+            box.outbox.signal(entity, "end", "first", session=session)
+        kit.advance(timedelta(seconds=1))
+        send(box.outbox, "transaction", entity, ["second"], "end")
+        assert box.read() == []
+        table.relay()
+        assert box.read("5s")[0] == ["first", "second"]

@@ -185,6 +185,6 @@ def _waiting(document: Mapping[str, Any]) -> WaitingSignal:
     return replace(
         one,
         was_retried=stored.error_class in _REFUSALS,
-        awaits_relay=stored.awaits_relay is not None,
+        awaits_relay=stored.awaits_relay,
         counted_bytes=counted.get("bytes") if isinstance(counted, dict) else None,
     )
