@@ -12,7 +12,7 @@ from outbox_core.errors import RunCancelledError
 from outbox_core.local.memory.collection import Collection
 from outbox_core.running import moving_signals
 from tests.tasks.signals.signal_rows import Table
-from tests.tasks.signals.signal_senders import Senders
+from tests.tasks.signals.signal_senders import Senders, has_signal
 from tests.workflows.driver import OPERATOR, KitDriver
 from tests.workflows.small_pages import pages_for
 
@@ -73,8 +73,10 @@ class SignalDriver(KitDriver):
             patch("outbox_core.tasks.result_polling._ROUND_S", 0),
         ):
             self.ledger.write("limits", **self.program["limits"])
-            if self.root == "workflow" or self.dice.random() < 0.4:
+            if self.root == "workflow":
                 self.app.tasks[self.root].apply_async((0,), task_id=self.root, tenant=self.tenant)
+            elif self.dice.random() < 0.4:
+                self.app.tasks[self.root].apply_async((0,), tenant=self.tenant)
             while self.actions:
                 if self.dice.random() < 0.6:
                     self.work()
@@ -171,7 +173,7 @@ class SignalDriver(KitDriver):
         failed = [row for row in self.rows() if row["bot_id"] in _DELIVERIES and row["state"] == "failed"]
         texts = [(row["message"], row["last_error"]) for row in failed] + [(one, "set aside") for one in self.table.refused]
         sent = self.senders.sent
-        return {one: error for one in sent for text, error in texts if f'"{one}"' in text.replace("\\", "")}
+        return {one: error for one in sent for text, error in texts if has_signal(text, one)}
 
     def children(self):
         return sorted(row["event_id"] for row in self.rows() if row["bot_id"] == "child")
@@ -269,7 +271,7 @@ class SignalDriver(KitDriver):
         elif draw < 0.7 and choices:
             first = self.dice.choice(choices)
             options, kept = {"from_step": labels[first]}, names[:first]
-        self.ledger.write("retried", call=call, kept=kept, error=self.outbox.task(call, tenant=self.tenant).error)
+        self.ledger.write("retried", call=call, kept=kept)
         report = self.outbox.find_tasks(call, tenant=self.tenant).change("retry", **OPERATOR, **options)
         assert report.settled == 1, report
 

@@ -130,14 +130,27 @@ class History:
             yield f"{signal} was read twice"
         # This covers the order of one sender's signals, and that of any two sends that do not overlap.
         for earlier in self.unread(saw, operation["names"]):
-            is_in_group = earlier["group"] == sent["group"] and earlier["began"] < sent["began"]
-            if earlier["position"] < sent["position"] or is_in_group:
+            if self.precedes(earlier, signal):
                 yield f"{signal} has overtaken {earlier['signal']} at {saw['position']}"
         if operation["kind"] != "wait_for" and operation["timeout"] and not operation["close"]:
             # The entry before a `left` shows whether the run was killed, possibly before it had stored the wait.
             left = [one for one in tries if one["kind"] == "left" and not self.was_killed(one)]
             if left and sent["at"] > left[0]["at"] + operation["timeout"] + _CLOCK_S:
                 yield f"{saw['step']} read {signal}, which was sent after its timeout"
+
+    def precedes(self, accepted, signal):
+        """Return whether an accepted signal must be read before another, whichever attempt has stored that."""
+        for sent in self.of("sending"):
+            if sent["signal"] != signal or sent["position"] < self.first_sent[signal]["position"]:
+                continue
+            is_in_group = accepted["group"] == sent["group"] and accepted["began"] < sent["began"]
+            # A row in PostgreSQL is found only by its address, and not for a signal to an id in a MongoDB transaction.
+            misses_rows = sent["to"] != accepted["to"] or (sent["to"] and sent["how"] == "commit")
+            if misses_rows and sent["how"] != "sql" and accepted["signal"] in sent["rows"]:
+                return False
+            if sent["position"] < accepted["position"] and not is_in_group:
+                return False
+        return True
 
     def was_killed(self, left):
         return self.entries[left["position"] - 1]["kind"] == "crash"
@@ -170,7 +183,7 @@ class History:
 
     def calls(self):
         """Each call begins with the sender's arguments, after the end of the one before it, and everything ends."""
-        ends = {"return": "succeeded", "throws": "raised", "undo": "undone"}
+        ends = {"return": "succeeded", "throws": "raised", "undo": "failed"}
         for call, ended in self.end["calls"].items():
             first = self.first_runs.get(call)
             if call not in self.stops and (first is None or ended["state"] != ends[first["script"]["end"]]):

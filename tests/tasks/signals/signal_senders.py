@@ -2,6 +2,7 @@
 
 import contextvars
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 
 from outbox_core import AskRefusedError, CallEndedError, InboxFullError, NoReplyYetError
 from outbox_core.errors import ContentionError
@@ -12,6 +13,11 @@ _WAYS = {"direct": 6, "batch": 2, "commit": 3, "rollback": 1}
 
 class _RollbackError(Exception):
     pass
+
+
+def has_signal(text, signal):
+    """Return whether a message or a row has a signal, however often its JSON is nested."""
+    return f'"{signal}"' in text.replace("\\", "")
 
 
 class Senders:
@@ -35,9 +41,12 @@ class Senders:
             signal = f"{self.dice.choice([ANONYMOUS, 'own', 'own'])}-{len(self.sent)}"
             self.sent[signal] = (name or self.dice.choice(NAMES), self.recipient() if to is None else to)
         name, to = self.sent[signal]
+        if self.driver.program["has_sql"]:  # A row's place among other signals depends on its millisecond.
+            self.driver.kit.advance(timedelta(milliseconds=3))
         began = len(self.ledger.read())
         attempt = {"signal": signal, "name": name, "to": to, "how": how, "began": began, "group": group or began}
-        self.ledger.write("sending", **attempt)
+        rows = [one for one in self.sent if any(has_signal(row, one) for _id, row, _at in self.driver.table.rows)]
+        self.ledger.write("sending", rows=rows, **attempt)
         return attempt
 
     def recipient(self):
