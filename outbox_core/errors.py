@@ -175,7 +175,7 @@ class CallEndedError(InvalidInputError):
 
 
 class InboxFullError(InvalidInputError):
-    """The task has 100,000 unread signals or 256 MiB of them, and must read some first."""
+    """The call has 100,000 unread signals, or 256 MiB of them."""
 
 
 class NoReplyYetError(OutboxError):
