@@ -18,14 +18,14 @@ from __future__ import annotations
 import json
 import logging
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import accumulate, takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, WaitingSignal, unread_error
-from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, StepKind, Wait, Workflow, wait_target
+from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Wait, Workflow
 from outbox_core.engine.workflows.store.inbox_mongo import Entity
 from outbox_core.errors import CallEndedError, DefinitiveError, EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.canvas.unreached import still_to_come
@@ -76,9 +76,8 @@ _FOR_ROOM = _Pause(timedelta(seconds=1), timedelta(hours=1))
 class _Blocked(Exception):  # noqa: N818 - not an error
     """The line cannot move now."""
 
-    def __init__(self, reason: str, pause: _Pause, idle: timedelta) -> None:
-        self.target = wait_target(StepKind.SLEEP, reason)
-        self.delay = min(max(idle / 10, pause.shortest), pause.longest)
+    def __init__(self, pause: _Pause, now: datetime, since: datetime | None) -> None:
+        self.delay = min(max((now - (since or now)) / 10, pause.shortest), pause.longest)
 
 
 def move_signals(task: Any) -> None:
@@ -100,8 +99,8 @@ def move_signals(task: Any) -> None:
         was_woken = received != (run.call.workflow or Workflow()).received
         # A stream of signals must not keep a worker searching a long line all the time.
         delay = min(10 * (run.now() - began), blocked.delay) if was_woken else blocked.delay
-        wait = Wait(blocked.target, run.now() + delay, received)
-    if not mover.has_moved_own:
+        wait = Wait("", run.now() + delay, received)
+    if not mover.has_moved_own:  # The wait names no step, because the next run need not return to it.
         task.attempt.steps().gate.stop(Suspended(wait))
 
 
@@ -169,7 +168,7 @@ class _Mover:
         if merged := followed(self._store.part(MongoResults), task_id, self._run.effect.tenant_id):
             return self._effects.recipient(merged.task_id)
         if still_to_come(self._store, [task_id]):
-            raise _Blocked("its task has not been called", _FOR_CALL, self._run.now() - self._run.effect.created_at)
+            raise _Blocked(_FOR_CALL, self._run.now(), self._run.effect.created_at)
         return self._effects.recipient(task_id)  # It may just have been called.
 
     def _move_to_entity(self, page: Sequence[WaitingSignal], *, is_all: bool) -> bool:
@@ -178,7 +177,7 @@ class _Mover:
             self._move_alone(page[0])
             return len(page) > 1 or not is_all
         if not running.takes_signals:
-            raise self._blocked_by(running, "its task is ending", _FOR_END)
+            raise _Blocked(_FOR_END, self._run.now(), running.updated_at)
         return self._move(running, page, is_all=is_all)
 
     def _move_alone(self, one: WaitingSignal) -> None:
@@ -200,7 +199,7 @@ class _Mover:
             if recipient.holds_signal or (recipient.takes_signals and task_id != running_id):
                 self._write(recipient, self._workflow(recipient), [one])
             elif not recipient.takes_signals:
-                raise self._blocked_by(recipient, "its task is ending", _FOR_END)
+                raise _Blocked(_FOR_END, run.now(), recipient.updated_at)
 
     def _move(self, recipient: Recipient, page: Sequence[WaitingSignal], *, is_all: bool) -> bool:
         """Move what the window has room for, or else the signal that the task waits for."""
@@ -225,7 +224,7 @@ class _Mover:
         elif one := self._first_awaited(recipient, page[0], awaited):
             self._write(recipient, workflow, [one])
         elif self._line in workflow.waiting_lines:
-            raise self._blocked_by(recipient, "its task has other signals to read", _FOR_ROOM)
+            raise _Blocked(_FOR_ROOM, self._run.now(), recipient.updated_at)
         else:  # The task may begin a wait before it learns of the line, so the next round looks again.
             self._effects.note_waiting_line(recipient.task_id, self._line)
         return True
@@ -315,7 +314,3 @@ class _Mover:
             if error is not None:
                 raise error
             self.has_moved_own = True
-
-    def _blocked_by(self, recipient: Recipient, reason: str, pause: _Pause) -> _Blocked:
-        now = self._run.now()
-        return _Blocked(reason, pause, now - (recipient.updated_at or now))

@@ -69,6 +69,7 @@ def test_a_backlog_is_read_in_order_by_id_and_by_signature(box, how):
     assert box.outbox.signal(entity, "add", 21) is None
     assert box.read() == [list(range(22))]
     assert box.outbox.signal(entity, "add", 22) is True
+    assert box.outbox.store.database["trigger_effects"].count_documents({"state": {"$ne": "done"}}) == 1
 
 
 @pytest.mark.parametrize("timeout", [None, 0])
