@@ -147,7 +147,7 @@ class _Mover:
         """Put the signals that were in PostgreSQL at that time ahead of those that wait for them. Raises _Blocked."""
         until = relayed_until(self._run, self._app.outbox)
         if until is None or until < sent_at:
-            raise _Blocked("earlier signals wait for the relay", _FOR_END, self._run.now() - sent_at)
+            raise _Blocked(_FOR_END, self._run.now(), sent_at)
         self._effects.place_relayed(self._line, self._run.effect.effect_id, until)
 
     def _goes_with(self, first: WaitingSignal, other: WaitingSignal) -> bool:
