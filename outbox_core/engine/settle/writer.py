@@ -306,7 +306,7 @@ class OutcomeWriter:
 
     def _report_unread(self, written: Sequence[Finished]) -> None:
         """Pass on or log the signals that these tasks have ended without reading. They stay visible after an error."""
-        if jobs := [one.job for one in written if _may_leave_signals(one)]:
+        if jobs := [one.job for one in written if _may_leave_signals(one) or _fails_entity(one)]:
             with suppress(OutboxError):
                 leave_signals(self.effects_of(jobs), [job.effect.effect_id for job in jobs])
 
@@ -325,6 +325,13 @@ def _may_leave_signals(finished: Finished) -> bool:
         call and (call.unique_key or (call.workflow and call.workflow.received))
     )
     return may_have_signals and not finished.is_without_signals and finished.settlement.edge.target is State.DONE
+
+
+def _fails_entity(finished: Finished) -> bool:
+    """Return whether an entity's call fails. If it was revoked during its run, that is its end."""
+    call = finished.job.effect.call
+    has_signals = finished.job.result.has_steps or bool(call and call.workflow and call.workflow.received)
+    return has_signals and bool(call and call.unique_key) and finished.settlement.edge.target is State.FAILED
 
 
 def _may_leave_calls(finished: Finished) -> bool:

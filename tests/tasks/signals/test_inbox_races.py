@@ -1,5 +1,6 @@
 """Orders of events in which the seeded model of signals has found a fault."""
 
+from contextvars import Context
 from datetime import timedelta
 
 import pytest
@@ -32,3 +33,14 @@ def test_a_signal_in_a_mongodb_transaction_follows_those_that_wait_for_the_relay
         assert box.read() == []
         table.relay()
         assert box.read("5s")[0] == ["first", "second"]
+
+
+def test_a_call_that_fails_after_it_was_revoked_leaves_its_signals_as_failed_calls(box):
+    def code(task, _take):
+        task.step.sleep("start", 5)
+        Context().run(box.outbox.revoke, task.request.id)
+        raise OSError
+
+    entity = box.define(code)
+    send(box.outbox, "directly", entity, range(6))
+    assert (box.read("10s"), len(box.failed())) == ([], 6)

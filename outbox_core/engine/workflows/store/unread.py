@@ -63,8 +63,7 @@ class UnreadSignals(SignalLines, UniqueKeys):
     def ended_inboxes(self, effect_ids: Sequence[str]) -> list[tuple[StoredEffect, Workflow]]:
         """Return those of the tasks that have received something, and will never run again by themselves."""
         query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, "received": {"$gt": 0}}
-        tasks = map(StoredEffect, self._read(query, _FIELDS))
-        ended = (task for task in tasks if task.undone_by or (task.state == State.DONE and not task.is_continued))
+        ended = filter(_has_ended, map(StoredEffect, self._read(query, _FIELDS)))
         return [(task, workflow) for task in ended if (workflow := _workflow(task.document))]
 
     def calls_for_unread(self, task: StoredEffect, workflow: Workflow, seen: Container[int]) -> dict[int, NewTask]:
@@ -109,6 +108,13 @@ def report_unread_signals(store: Tenant, task_ids: Sequence[str]) -> None:
     """Call `leave_signals` for tasks of one tenant, and ignore a TransientError."""
     with suppress(TransientError):
         leave_signals(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
+
+
+def _has_ended(task: StoredEffect) -> bool:
+    """A run can still fail after its task was revoked."""
+    if task.state == State.DONE:
+        return bool(task.undone_by) or not task.is_continued
+    return bool(task.undone_by) or (task.state == State.FAILED and task.is_revoked)
 
 
 def _workflow(document: Mapping[str, Any]) -> Workflow | None:
