@@ -6,6 +6,7 @@ import threading
 from collections import deque
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 from unittest.mock import patch
 
 from outbox_core.errors import RunCancelledError
@@ -19,6 +20,7 @@ from tests.workflows.small_pages import pages_for
 _ROUNDS = 60
 _SETTLING_ROUNDS = 400
 _ASKED_AGAIN = 3
+_MAX_SENT = 30
 _MAX_CRASHES = 2
 """More in a row would fail the call."""
 
@@ -162,7 +164,7 @@ class SignalDriver(KitDriver):
         return next((row for row in pending if row.get("waits_for", "").startswith(("receive:", "wait_for:"))), None)
 
     def failed_call(self):
-        failed = (row["event_id"] for row in self.call_rows() if row["state"] == "failed")
+        failed = (row["event_id"] for row in self.call_rows() if row["state"] == "failed" and not row.get("revoked"))
         return next((call for call in failed if not self.has_finished(call)), None)
 
     def has_finished(self, call):
@@ -194,18 +196,25 @@ class SignalDriver(KitDriver):
             pass
         elif draw < 1 and self.actions[0] == "crash":
             self.actions.popleft()
-            self.is_killed = self.processes[-1] != "operator" and self.ledger.count("crash") < _MAX_CRASHES
-            if self.is_killed:
-                self.ledger.write("crash", process=self.processes[-1])
+            self.kill()
         elif draw < 1 and may_interrupt:
             contextvars.Context().run(self.act, self.actions.popleft())
-        elif draw < 3 and may_interrupt and self.ledger.read()[-1]["kind"] in {"reached", "sending", "finished"}:
-            # Most races are in these.
-            is_worker_next = "worker" not in self.processes and draw < 2.5
-            if is_worker_next or len(self.senders.sent) < 40:
-                contextvars.Context().run(self.wait_and_work if is_worker_next else self.send)
+        elif draw < 4 and may_interrupt and self.is_critical():
+            rivals = {self.work_beside: 8, self.wait_and_work: 2, self.kill: 1, partial(self.act, "stop"): 0.3}
+            rivals[self.send] = 5 * (len(self.senders.sent) < _MAX_SENT)
+            contextvars.Context().run(*self.dice.choices(list(rivals), list(rivals.values())))
         if self.is_killed:
             raise RunCancelledError
+
+    def is_critical(self):
+        """Return whether a wait begins, a call ends, or a signal is being sent or moved. Most races are in these."""
+        is_moving = any(row["state"] == "claimed" and row["bot_id"] in _DELIVERIES for row in self.rows())
+        return is_moving or self.ledger.read()[-1]["kind"] in {"reached", "sending", "finished", "stopping"}
+
+    def kill(self):
+        self.is_killed = self.processes[-1] != "operator" and self.ledger.count("crash") < _MAX_CRASHES
+        if self.is_killed:
+            self.ledger.write("crash", process=self.processes[-1])
 
     @contextmanager
     def process(self, name):
@@ -226,7 +235,7 @@ class SignalDriver(KitDriver):
             getattr(self, action)()
 
     def work(self):
-        """There is one worker, which is replaced when it is killed."""
+        """Run the first worker. It also takes over the claims of those that are killed."""
         if self.dice.random() < 0.5:
             self.relay()
         while "worker" not in self.processes:
@@ -237,6 +246,14 @@ class SignalDriver(KitDriver):
             self.kit.advance(self.outbox.settings.limits.effect_lease)
             with self.process("operator"):
                 self.outbox.tenant(self.tenant).effects.reclaim()
+
+    def work_beside(self):
+        """Run a second worker if the first is busy, so that signals move while their recipient runs."""
+        if "worker" not in self.processes:
+            self.work()
+            return
+        with self.process("worker"):
+            self.kit.outbox.run_slice(self.tenant)
 
     def work_for_ask(self):
         """An `ask` calls this once it has sent its signal, and then looks for the reply once."""
@@ -272,7 +289,10 @@ class SignalDriver(KitDriver):
             first = self.dice.choice(choices)
             options, kept = {"from_step": labels[first]}, names[:first]
         self.ledger.write("retried", call=call, kept=kept)
-        report = self.outbox.find_tasks(call, tenant=self.tenant).change("retry", **OPERATOR, **options)
+        retry = partial(self.outbox.find_tasks(call, tenant=self.tenant).change, "retry", **OPERATOR, **options)
+        report = retry()
+        if report.needs_despite:  # Its run has interrupted the `except` block of another process.
+            report = retry(despite=report.needs_despite)
         assert report.settled == 1, report
 
     def stop(self):
