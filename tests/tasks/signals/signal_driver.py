@@ -12,7 +12,6 @@ from unittest.mock import patch
 from outbox_core.errors import RunCancelledError
 from outbox_core.local.memory.collection import Collection
 from outbox_core.running import moving_signals
-from tests.tasks.signals.signal_rows import Table
 from tests.tasks.signals.signal_senders import Senders, has_signal
 from tests.workflows.driver import OPERATOR, KitDriver
 from tests.workflows.small_pages import pages_for
@@ -48,14 +47,14 @@ def small_limits(limits):
 class SignalDriver(KitDriver):
     """`processes` has the one that runs now, after those that it has interrupted."""
 
-    def __init__(self, *args):
+    def __init__(self, *args, table):
         super().__init__(*args)
         self.storage = self.kit.outbox.twin.storage
         self.thread = threading.current_thread()
         self.processes = []
         self.is_killed = False
         self.settle_all = self.kit.outbox.settle_all
-        self.table = Table(self.kit, self.moment)
+        self.table = table(self.kit, self.moment)
         self.senders = Senders(self)
         self.send, self.ask = self.senders.send, self.senders.ask
 
@@ -173,7 +172,9 @@ class SignalDriver(KitDriver):
     def kept(self):
         """Return the signals that failed calls hold, with their errors."""
         failed = [row for row in self.rows() if row["bot_id"] in _DELIVERIES and row["state"] == "failed"]
-        texts = [(row["message"], row["last_error"]) for row in failed] + [(one, "set aside") for one in self.table.refused]
+        texts = [(row["message"], row["last_error"]) for row in failed] + [
+            (one, "set aside") for one in self.table.refused
+        ]
         sent = self.senders.sent
         return {one: error for one in sent for text, error in texts if has_signal(text, one)}
 

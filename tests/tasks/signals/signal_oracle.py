@@ -5,6 +5,7 @@ A signal is sent `to` a call's id, or to "", which is the entity's signature.
 """
 
 from collections import defaultdict
+from itertools import pairwise
 from math import inf
 
 _ACCEPTED = {"accepted", "unanswered"}
@@ -191,7 +192,7 @@ class History:
             if first and first["generation"]:
                 yield f"{call} began with the arguments of a replacement"
         runs = self.of("run")
-        for run, following in zip(runs, runs[1:], strict=False):
+        for run, following in pairwise(runs):
             if following["call"] != run["call"] and self.first_runs[following["call"]] is not following:
                 yield f"{run['call']} and {following['call']} have overlapped"
         if self.end["unfinished"] or self.of("restless"):

@@ -1,4 +1,4 @@
-"""PostgreSQL's table of calls, in memory and on the test kit's clock.
+"""PostgreSQL's table of calls on the test kit's clock, in memory or on a server.
 
 The kit itself relays each row as soon as anything looks for it. Here a row waits until the driver relays it.
 """
@@ -44,7 +44,10 @@ class Table:
         session = Session()
         yield session
         self.moment()
-        self.rows = sorted([*self.rows, *session])
+        self.commit(session)
+
+    def commit(self, rows):
+        self.rows = sorted([*self.rows, *rows])
 
     def insert(self, session, payloads):
         self.moment()
@@ -78,4 +81,28 @@ class Table:
                 set_aside(outbox.store, outbox.runtime, row, error)
                 self.refused.append(payload)
         self.moment()
+        self.delete(taken)
+
+    def delete(self, taken):
         self.rows = [row for row in self.rows if row not in taken]
+
+
+class ServerTable(Table):
+    """Also keeps the rows on a server, whose index then decides which of them a sender or a wait finds."""
+
+    def __init__(self, calls, kit, moment):
+        super().__init__(kit, moment)
+        self.calls = calls
+
+    def commit(self, rows):
+        super().commit(rows)
+        if rows:
+            self.calls.insert_and_commit([payload for _id, payload, _at in rows])
+
+    def contains(self, texts):
+        self.moment()
+        return self.calls.contains(texts)
+
+    def delete(self, taken):
+        super().delete(taken)
+        self.calls.remove(list({row[1] for row in taken} - {row[1] for row in self.rows}))

@@ -5,10 +5,13 @@ from datetime import timedelta
 
 import pytest
 
+from tests.tasks.signals import test_inbox
 from tests.tasks.signals.signal_rows import Table
-from tests.tasks.signals.test_inbox import box, send, until_the_end  # noqa: F401 - a fixture
+from tests.tasks.signals.test_inbox import send, until_the_end
 
 pytestmark = pytest.mark.promise("T13")
+
+box = test_inbox.box
 
 
 def test_a_wait_for_several_names_reads_a_backlog_in_order(box):
