@@ -2,18 +2,20 @@
 
 - `ask KEY` asks that entity for its count.
 - `signals KEY N` sends it N signals. It asks after each batch, so that the inbox has room.
+- `batched KEY N` does the same, with each batch inside `outbox.batch()`.
 - `asks KEY N` has N asks open at once, to ten entities.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any
 
 from benchmarks.everyday_app import Job, app, main, record, send_jobs
 from outbox_core import DurableTask
 
-RESTART_AFTER = 500
+RESTART_AFTER = 200
 _BATCH = 250
 _ENTITIES = 10
 
@@ -38,11 +40,15 @@ def counter(self: Any, key: str, count: int = 0) -> None:  # noqa: ANN401 - Cele
     raise self.replace(self.s(key, count))
 
 
-def _send_signals(key: str, total: int) -> None:
-    before = app.outbox.ask(counter.s(key), "count")
-    for sent in range(1, total + 1):
-        app.outbox.signal(counter.s(key), "add", 1)
-        if (sent % _BATCH == 0 or sent == total) and app.outbox.ask(counter.s(key), "count") != before + sent:
+def _send_signals(key: str, total: int, *, is_batched: bool) -> None:
+    expected = app.outbox.ask(counter.s(key), "count")
+    for sent in range(0, total, _BATCH):
+        size = min(_BATCH, total - sent)
+        with app.outbox.batch() if is_batched else nullcontext():
+            for _ in range(size):
+                app.outbox.signal(counter.s(key), "add", 1)
+        expected += size
+        if app.outbox.ask(counter.s(key), "count") != expected:
             raise RuntimeError("the entity has lost or repeated a signal")
 
 
@@ -55,8 +61,8 @@ def _send(system: str, mode: str, jobs: list[Job]) -> None:
     match mode.split():
         case ["ask", key]:
             app.outbox.ask(counter.s(key), "count")
-        case ["signals", key, total]:
-            _send_signals(key, int(total))
+        case ["signals" | "batched" as way, key, total]:
+            _send_signals(key, int(total), is_batched=way == "batched")
         case ["asks", key, count]:
             asyncio.run(_ask_at_once(key, int(count)))
         case _:

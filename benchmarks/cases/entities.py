@@ -1,22 +1,28 @@
-"""The time of an `ask`, and whether a signal costs more after an entity has handled many."""
+"""The time of an `ask`, how much one entity handles, and whether a signal costs more after many others."""
 
 from __future__ import annotations
 
 from functools import partial
 from statistics import median
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
+from benchmarks.contestant import Unavailable
 from benchmarks.cost_pool import durable_pool
 from benchmarks.figures import Spread, ratios
+from benchmarks.release import ROOT, export
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from benchmarks.bench import Bench
     from benchmarks.everyday_pool import Pool
 
 _APP = "benchmarks.entity_app"
 _INTERVAL_S = 0.1
+_FIRST_RELEASE = "0fcb5601"
+"""Release 0.9.0, which was the first to have entities."""
 
 
 def _delay_ms(system: Pool, count: int, *, asks: bool) -> float:
@@ -50,8 +56,48 @@ def _cost(system: Pool, mode: str, count: int) -> dict[str, float]:
     }
 
 
+def _speeds(bench: Bench, source: Path) -> dict[str, float]:
+    """Measure each way to talk to an entity. Each has its own entity, which has started before the measurement."""
+    signals, batched, asks = bench.size((1_000, 2_000, 300), (50, 50, 20))
+    found = {}
+    with durable_pool(bench, source, app=_APP) as (system, _stage):
+        system.add_workers(2)
+        for name, mode, count in (("from a loop", "signals", signals), ("from batches", "batched", batched)):
+            system.send(1, 0, mode=f"{mode} {mode} 10")
+            cost = _cost(system, f"{mode} {mode}", count)
+            found[f"signals a second {name}"] = 1_000 / cost["ms"]
+            found[f"commands for a signal {name}"] = cost["commands"]
+        system.send(5, 0, mode="ask asked")
+        commands = system.commands().total()
+        system.send(asks, 0, mode="ask asked", interval=1e-9, evenly=True)  # An interval records each call's time.
+        found["commands for an ask"] = (system.commands().total() - commands) / asks
+        found["median ms of an ask"] = median(system.delays_ms("finished", asks))
+    return found
+
+
+def speed(bench: Bench) -> Outcome:
+    """Send signals and asks to one entity without a pause, on a worker of two processes, beside release 0.9.0."""
+    folders = {"outbox": ROOT}
+    if bench.release:
+        try:
+            folders["0.9.0"] = export(_FIRST_RELEASE, bench.cache)
+        except Unavailable as error:
+            bench.failures["0.9.0"] = str(error)
+    found = interleaved(bench, [(name, partial(_speeds, bench, folder)) for name, folder in folders.items()])
+    figures: dict[str, Any] = {}
+    rows = []
+    for figure in found["outbox"][0]:
+        values = {name: [one[figure] for one in rounds] for name, rounds in found.items()}
+        spreads = {name: Spread.of(own) for name, own in values.items()}
+        if "0.9.0" in values:
+            spreads["ratio"] = ratios(values["outbox"], values["0.9.0"])
+        figures[figure] = {name: spread.document() for name, spread in spreads.items()}
+        rows.append([figure, *(spread.text() for spread in spreads.values())])
+    return Outcome(figures, [Table("One entity and one sender", ("figure", *figures[rows[0][0]]), rows)])
+
+
 def growth(bench: Bench) -> Outcome:
-    """Send 100,000 signals to one entity, which restarts itself after every 500. Then make 1,000 asks at once.
+    """Send 100,000 signals to one entity, which restarts itself after every 200. Then make 1,000 asks at once.
 
     The last signals are compared with those of a new entity, just after them, so that both meet the same machine.
     """
@@ -69,4 +115,4 @@ def growth(bench: Bench) -> Outcome:
     return Outcome(found, [Table("The cost of each signal", ("signals", *costs[0]), rows)])
 
 
-CASES = tuple(Case(f"entity-{run.__name__}", "Entities", run, "entities") for run in (ask, growth))
+CASES = tuple(Case(f"entity-{run.__name__}", "Entities", run, "entities") for run in (ask, speed, growth))

@@ -324,6 +324,9 @@ class Attempt:
         if task.outbox_async:
             self._worker.lifespan.enter()
         self._check = StopCheck(self.run.runtime.clock, hard, soft, self._revocation_check())
+        # A lingering run takes on further signals, whose work would otherwise have had a new time limit or permit.
+        if not (hard or soft or self.run.effect.queue.key or self.run.limits.tenant_slots):
+            self.run.may_linger = self._worker.has_room
         if self.run.pool_limits:
             return self._call(body, None, None)
         if not task.transactional or hard is None:

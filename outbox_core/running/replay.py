@@ -112,7 +112,7 @@ class _ReplayedSteps(StepLog):
                 self.gate.changed.notify_all()
                 self.gate.requeue()
 
-    def before_work(self) -> None:
+    def before_work(self, *, shares_write: bool = False) -> None:  # noqa: ARG002 - as in `StepLog`
         """End the replay at a step that a worker would run before the end of the path."""
         if not self._only_sends:
             cast("_ReplayChecks", self.path_checks).give_up("a step that is not stored")

@@ -27,10 +27,12 @@ class WorkerState:
         self.new_attempt: Callable[..., Any] | None = None
         """Replaces the class `Attempt` while the test kit injects faults."""
         self._leaving: mmap.mmap | None = None
+        self._room: mmap.mmap | None = None
 
     def share_shutdown(self) -> None:
-        """Let the processes that this one forks from now on see `note_shutdown`."""
+        """Let the processes that this one forks from now on see `note_shutdown` and `note_room`."""
         self._leaving = mmap.mmap(-1, 1)
+        self._room = mmap.mmap(-1, 1)
 
     def note_shutdown(self) -> None:
         """Make running tasks leave the worker at their next step."""
@@ -40,3 +42,12 @@ class WorkerState:
     def is_leaving(self) -> bool:
         """Return whether the worker is shutting down."""
         return self._leaving is not None and self._leaving[0] == 1
+
+    def note_room(self, *, has_room: bool) -> None:
+        """Tell running tasks whether the pool has a process for all the work that the worker knows of."""
+        if self._room is not None:
+            self._room[0] = has_room
+
+    def has_room(self) -> bool:
+        """Return whether no work waits for a process. It is False outside a worker, as in the test kit."""
+        return self._room is not None and self._room[0] == 1 and not self.is_leaving()

@@ -235,6 +235,8 @@ class ClaimedTask:
         self.is_last_attempt = job.effect.attempts + 1 >= runtime.limits.max_effect_attempts
         self.pool_limits = job.pool_limits
         """Whether the worker's pool enforces the time limits."""
+        self.may_linger: Callable[[], bool] = lambda: False
+        """Says whether the run may keep its process while it waits for a signal; see `workflows/lingering.py`."""
         self.now = job.now
         """Estimates the server time."""
         self.limits = runtime.limits

@@ -34,6 +34,20 @@ _IDS_PER_READ = 10_000
 _IDLE_S = 5.0
 
 
+class UsualDelay:
+    """Learns how long to wait before the first look, so that most such looks succeed and few are late."""
+
+    SHORTEST_S = 0.001
+
+    def __init__(self, longest_s: float) -> None:
+        self._longest_s = longest_s
+        self.seconds = longest_s / 2
+
+    def note(self, *, is_enough: bool) -> None:
+        """Note whether a first look has succeeded. The delay is steady when about two in three do."""
+        self.seconds = min(max(self.seconds * (0.95 if is_enough else 1.1), self.SHORTEST_S), self._longest_s)
+
+
 class Needs:
     """The task ids, keys and replies that one waiter reads. Its last read decides what is fetched for the next."""
 

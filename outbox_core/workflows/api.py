@@ -115,7 +115,7 @@ class _Steps:
         Use it instead of `datetime.now()` outside steps, because it is the same in every run. It is in UTC, does not
         advance between steps, and is not awaited. After a sleep or a timeout, it is the time at which that was due.
         """
-        return self._log.table.time_reached(self._log.started_at)
+        return self._log.time_reached()
 
     @property
     def version(self) -> int:
@@ -207,7 +207,7 @@ class Steps(_Steps):
             if step.has_result:
                 return log.result(step)
             _require_function(step, function)
-            log.before_work()
+            log.before_work(shares_write=True)
             with log.running(step):
                 value = log.limited(step, function)(*args, **kwargs)
                 if inspect.iscoroutine(value):

@@ -40,7 +40,7 @@ class EagerLog:
         self.table = StepTable(task, self.gate, self.now, Workflow(), {}, RunPath(Workflow(), 0))
         self.with_value = self.table.with_value
         self.result = self.table.value_of
-        self.before_work = self.table.require_results_fit
+        self.time_reached = partial(self.table.time_reached, self.started_at)
 
     def arguments(self, _key: StepKey, given: Given) -> Arguments:
         """Return the hashes of what a step is called with."""
@@ -66,6 +66,10 @@ class EagerLog:
                 table.note_passed(table.steps.get(key) or replace(step, at=self.now()))
                 table.note_moved(list(table.in_document), ())  # There is no document that could become full.
             gate.leave(kind)
+
+    def before_work(self, *, shares_write: bool = False) -> None:  # noqa: ARG002 - as in `StepLog`
+        """Refuse further work if the task has too many results."""
+        self.table.require_results_fit()
 
     def limited(self, _step: StoredStep, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return the function, because an eager call has no time limits in Celery either."""

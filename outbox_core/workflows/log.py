@@ -19,6 +19,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.model.transactions import current_transaction
+from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.paths import place_of_step
 from outbox_core.engine.workflows.steps import BODY, BRANCH, MAX_ENTRIES, Wait, Workflow, wait_target
@@ -33,6 +34,7 @@ from outbox_core.workflows.branch_order import BranchOrder
 from outbox_core.workflows.failures import HandledErrors, StepFailures, errors_in
 from outbox_core.workflows.findings import Findings
 from outbox_core.workflows.gate import WAITS, RunGate, Suspension
+from outbox_core.workflows.lingering import Lingering
 from outbox_core.workflows.path import RunPath
 from outbox_core.workflows.path_checks import PathChecks
 from outbox_core.workflows.progress import Progress
@@ -107,6 +109,7 @@ class StepLog:
         self.retries = Retries(task, run, gate, table, failures, self.handled, self.writer)
         self.path_checks = self._path_checks_class(task, run, gate, findings, table, sent, self.writer)
         self.branch_order = BranchOrder(gate, table, self.path_checks)
+        self.lingering = Lingering(run, gate, table, self.writer)
 
     # Beginning and ending a step
 
@@ -237,14 +240,33 @@ class StepLog:
 
     # The work of a step
 
-    def before_work(self) -> None:
-        """Prepare to call a step's function or to start its tasks, or leave that to another worker."""
+    def before_work(self, *, shares_write: bool = False) -> None:
+        """Prepare to call a step's function or to start its tasks, or leave that to another worker.
+
+        With `shares_write`, the waits that have just taken signals are written with the step's result.
+        """
         self.table.require_results_fit()
         self.writer.flush()
+        # If the run is killed and the call undone, the signal must count as read, or the next call would handle it too.
+        if self.writer.taken and (self.undos.has_any or not shares_write):
+            self.writer.store_taken()
         if self._is_leaving():
             self.gate.requeue()
         if self.progress.text:
             self.progress.store()
+
+    def time_reached(self) -> datetime:
+        """Return the value of `step.now()`. That may be when a wait took its signal, so the wait is stored first.
+
+        An async task must not block its event loop. It stores the wait before its next work or call instead.
+        """
+        moment = self.table.time_reached(self.started_at)
+        if in_event_loop() and current_step.get() is None:
+            self.table.has_given_time = True
+        elif self.writer.taken:
+            with suppress(Suspension):  # The run ends before its next step.
+                self.writer.store_taken()
+        return moment
 
     def limited(self, step: StoredStep, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return a step's function under the step's time limit."""
@@ -332,6 +354,7 @@ class StepLog:
             raise self.gate.refusal
         if self.gate.stopped is not None:
             raise Suspension
+        self.writer.store_taken()
         self.path_checks.check_replacement()
         self.argument_checks.check_shortened_loops()
         self.argument_checks.report_single_uses()
@@ -346,6 +369,9 @@ class StepLog:
         gate = self.gate
         gate.close()
         self.progress.end()
+        if self.writer.taken:
+            with suppress(Suspension):
+                self.writer.store_taken()
         has_returned = error is None and not is_retry and gate.refusal is None
         if gate.stopped is None and error is None:
             gate.require_awaited(ended=True)

@@ -91,6 +91,7 @@ class PathChecks:
             if not self._path.may_repeat(what):
                 self.check_new(what, Check.WORKFLOW_CHANGED)
             self._path.note_unrecorded(what)
+        self._writer.store_taken()
 
     def check_new(self, place: str, check: Check) -> None:
         """Stop the run if new work outside the steps comes before a finished step or the open wait."""

@@ -47,6 +47,6 @@ def reply(log: StepLog | EagerLog, step: StoredStep, signal_id: str, value: obje
     if not isinstance(log, EagerLog):
         text = plain_message(to_json(answer, what), headers=None if error is None else {"is_error": True})
         ended = replace(step, value=text, reply_to=signal_id if step.number == 1 else "")  # The first reply counts.
-        log.before_work()
+        log.before_work(shares_write=True)
         log.writer.require_room(ended)
         log.writer.record(ended)

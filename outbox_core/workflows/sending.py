@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.system import retry_transient
+from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.engine.workflows.paths import place_of_step
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.tasks.current import current_step
@@ -44,6 +45,9 @@ def send_once(log: StepLog, call: Outgoing[Any]) -> Any:
     is_repeated = sent.has_other(call.what)
     if (is_repeated or not is_in_new_handler) and not sent.has_raised(call.what, digest):
         _check_new_call(log, call.what, digest, is_repeated=is_repeated)
+    # The write blocks an event loop, so there it is made only if the call may depend on the time of such a wait.
+    if log.writer.taken and (log.table.has_given_time or not in_event_loop()):
+        log.writer.store_taken()
     return sent.make(call, digest)
 
 

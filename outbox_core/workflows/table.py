@@ -60,7 +60,7 @@ class StepTable:
         self._gate = gate
         self._now = now
         self.workflow = workflow
-        """What earlier runs have stored, with the steps in pages. It does not change during the run."""
+        """What earlier runs have stored, with the steps in pages. Only new signals change it during the run."""
         self.path = path
         self.numbers = StepNumbers()
         self.options: dict[StepKey, StepOptions] = {}
@@ -83,6 +83,10 @@ class StepTable:
         self.passed = 0
         """The number of steps that have given their value or their error to the task."""
         self._passed_at: datetime | None = None
+        self.has_given_time = False
+        """Whether the task has asked for the time in an event loop, where it could not wait for a write."""
+        self.last_signalled: tuple[StoredStep, ...] = ()
+        """The last two waits that have given a signal to the task."""
 
     # Beginning and ending
 
@@ -141,6 +145,8 @@ class StepTable:
     def note_passed(self, step: StoredStep) -> None:
         """Note that a step has given its value or its error to the task."""
         self.passed += 1
+        if step.signal is not None:
+            self.last_signalled = (*self.last_signalled[-1:], step)
         ended_at = step.ended_at
         self._passed_at = max(self._passed_at or ended_at, ended_at)
 
@@ -167,6 +173,15 @@ class StepTable:
                     moves = step.kind is StepKind.RECEIVE or not self._has_room_for(signal)
                     return replaced(step, signal=position, taken=signal if moves else None, at=self._now())
         return None
+
+    def add_signals(self, signals: Mapping[int, Signal]) -> None:
+        """Add signals that have arrived during the run. Each has raised the task's `received` by one."""
+        with self._gate.lock:
+            known = self.workflow
+            self.workflow = replaced(
+                known, signals={**known.signals, **signals}, received=known.received + len(signals)
+            )
+            self._unread.update(sorted(signals.items()))
 
     def _has_room_for(self, signal: Signal) -> bool:
         staying = (step.signal for step in self.in_document.values() if step.signal is not None and not step.taken)

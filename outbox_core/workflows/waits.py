@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from outbox_core.common.limits import as_duration
@@ -85,9 +86,10 @@ def _await_signal(
     step = replace(step, signal_names=())
     # A wait whose time is counted from now, or that only looks, takes every signal that its run can see.
     has_deadline = not takes_late and (isinstance(timeout, datetime) or not (is_new or step.until == step.began))
-    if taken := log.table.take_signal(step, names, step.until if has_deadline else None):
+    take = partial(log.table.take_signal, step, names, step.until if has_deadline else None)
+    if taken := take() or log.lingering.wait(take, step.until):
         log.writer.require_room(taken)
-        return log.writer.record(taken)
+        return log.writer.record_taken(taken)
     now = log.now()
     if log.table.has_closed_inbox:
         return replace(step, until=min(step.until or now, now))

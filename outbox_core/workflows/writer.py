@@ -1,4 +1,9 @@
-"""The fenced writes of a run: its steps, undos and pages, and the records of its calls outside steps."""
+"""The fenced writes of a run: its steps, undos and pages, and the records of its calls outside steps.
+
+A wait that finds its signal is written together with the next step, such as its reply. Until then the signal stays in
+the inbox as the oldest of its names, so a run that follows a crash takes it again. The wait is written sooner if
+something else comes to depend on it: its time, a call outside steps, an undo, a page, or the end of the run.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import CHUNK_CHECK, new_chunk
-from outbox_core.engine.workflows.pages import is_enough_for_page, movable_steps, ranges_with_page
+from outbox_core.engine.workflows.pages import PAGE_STEPS, is_enough_for_page, movable_steps, ranges_with_page
 from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, RevokedError, SentRecord, require_room, uncounted_size
 from outbox_core.engine.workflows.store.pages import new_page
 from outbox_core.errors import ClaimLostError, InvalidInputError
@@ -42,6 +47,8 @@ LARGE_BYTES = 10_000
 """The size above which the results of parallel steps could fill the task's document before they are moved."""
 _INLINE_CHARS = 500
 """The length above which a record of calls is stored in a chunk, so that the task's document stays small."""
+_MAX_TAKEN = 2 * PAGE_STEPS
+"""How many waits one write can include. A page usually has them written sooner."""
 _FIRST_CHECK = timedelta(minutes=1)
 """When the sweep first checks that a page is in use. A stalled worker can store one after its task was erased."""
 
@@ -69,6 +76,10 @@ class StepWriter:
         self._writing = threading.Lock()
         """Makes a parallel step wait for a write that must precede it too. Take it before the gate's lock."""
         self._storing_large = threading.Lock()
+        self.taken: dict[int, StoredStep] = {}
+        """The waits that have taken their signals and are not written yet, by position. The table has them already."""
+        self._storing_taken = threading.RLock()
+        """Makes parallel steps wait for the one write that includes `taken`. Take it after `_writing`."""
         self.next_record = max(table.workflow.sent, default=-1) + 1
         """The number of the next record of calls outside steps."""
         self.has_progressed = False
@@ -92,6 +103,27 @@ class StepWriter:
             self.store(step)
         return step
 
+    def record_taken(self, step: StoredStep) -> StoredStep:
+        """Like `record`, for a wait that has found its signal. It is left for the next write if that is safe.
+
+        After a crash, parallel branches could end in another order, and readers would see earlier output replaced.
+        """
+        table = self._table
+        self.flush()
+        may_wait = len(self.taken) < _MAX_TAKEN and not (table.has_given_time or self._run.job.result.has_output)
+        with self._gate.lock:
+            if may_wait and table.path.is_waiting_alone:
+                self.taken[table.position_of(step.key)] = step
+                self.note_stored(step)
+                return step
+        return self.record(step)
+
+    def store_taken(self) -> None:
+        """Store the waits that `record_taken` has left."""
+        with self._storing_taken:
+            if self.taken:
+                self.store(self.taken[max(self.taken)])
+
     def flush(self) -> None:
         """Store what must precede the next work: caught failures, undos and calls. Also move steps to a page."""
         caught = self._failures.caught
@@ -104,7 +136,7 @@ class StepWriter:
         self.store_sent()
 
     def store(self, step: StoredStep) -> None:
-        """Store only this step."""
+        """Store this step, and nothing else but the waits in `taken`."""
         if step.error and not step.succeeded:
             self.require_room(step)
         self.patiently(partial(self.write, step))
@@ -118,12 +150,20 @@ class StepWriter:
         if step.value:
             self._output.note_finished(step.label)
         position, path = self._prepare(step)
-        run.store.effects.record_step(run.claim, position, step, transaction, lease_ends, path=path)
+        if not self.taken:
+            run.store.effects.record_step(run.claim, position, step, transaction, lease_ends, path=path)
+            return
+        with self._storing_taken:  # A transaction does not get here, because `before_work` has stored them.
+            if self.taken:
+                path = replace(path, closes_wait=True)  # A stored open wait is among them, or precedes them.
+            run.store.effects.record_step(run.claim, position, step, path=path, earlier=self.taken)
+            self.taken = {}
 
     def close_inbox(self, step: StoredStep) -> bool:
         """Store a step that closes the inbox, and return True, unless something has arrived since the claim."""
         run, received = self._run, self._table.workflow.received
         self.flush()
+        self.store_taken()
         position, path = self._prepare(step)
         is_closed = self.patiently(partial(run.store.effects.close_inbox, run.claim, position, step, received, path))
         if is_closed:
@@ -192,6 +232,7 @@ class StepWriter:
             size = sum(step.size for step in steps.values())
             if not is_enough_for_page(len(steps), size) or is_built_in(run.effect.name):
                 return
+            self.store_taken()
             try:
                 page = new_page(run.effect.effect_id, steps)
             except ValueError as error:  # Pydantic keeps only the name of an error that has interrupted it.
@@ -212,6 +253,7 @@ class StepWriter:
                 changes = self._undos.take_changes()
                 has_undo = bool(changes) and self._undos.has_any
             if changes:
+                self.store_taken()
                 self.patiently(partial(run.store.effects.record_undos, run.claim, changes, has_undo=has_undo))
 
     def store_sent(self) -> None:
@@ -229,4 +271,5 @@ class StepWriter:
             if chunks:
                 self.store_chunks(chunks)
             if records:
+                self.store_taken()
                 self.patiently(partial(self._run.store.effects.record_sent, self._run.claim, records))

@@ -32,7 +32,7 @@ from outbox_core.engine.workflows.chords import CHECK, check_call
 from outbox_core.engine.workflows.paths import PathChange
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
-from outbox_core.engine.workflows.steps import SentRecord, Signal, StepKind, StoredStep, Undo
+from outbox_core.engine.workflows.steps import SentRecord, Signal, StepKind, StoredStep, Undo, Workflow
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,
@@ -362,6 +362,7 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_step(v.claim, 0, _STEP)),
         True,
     ),
+    "effects.arrivals": (lambda acme, v: acme.effects.arrivals(v.claim, Workflow(received=-1)), {}),
     "effects.list_chunks": (
         lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.list_chunks(v.claim, ["acme|page-1"])),
         True,

@@ -7,7 +7,9 @@ import time
 from celery import shared_task
 
 from outbox_core.engine.mongo.shared_writes import send_to_main
+from outbox_core.tasks.current import current_attempt
 from tests.tasks.shop import note
+from tests.waiting import wait_until
 
 
 def noted(task, what):
@@ -68,3 +70,12 @@ def many_steps(self, count):
 def _noted_number(task, number):
     note(task, {"pid": os.getpid(), "is_shared": send_to_main.get() is not None})
     return number
+
+
+@shared_task(name="until_wanted", bind=True)
+def until_wanted(self):
+    """Keep a process for as long as a lingering run could."""
+    may_linger = current_attempt.get().run.may_linger
+    wait_until(may_linger)
+    note(self, "has room")
+    wait_until(lambda: not may_linger())

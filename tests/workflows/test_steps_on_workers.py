@@ -55,6 +55,18 @@ def test_time_limits_apply_to_each_run_and_not_to_waits(shop):
     assert [shop.row(result)["claims"] for result in (within, beyond)] == [3, 2]
 
 
+@pytest.mark.parametrize(
+    ("pool", "other"), [("prefork", "slow_runs"), ("prefork", "ordinary"), ("threads", "slow_runs")]
+)
+def test_a_run_learns_that_a_durable_or_an_ordinary_call_wants_its_process(shop, pool, other):
+    shop.worker(f"--pool={pool}")
+    holder = send(shop, "until_wanted")
+    wait_until(lambda: "has room" in shop.notes(holder))
+    for _ in range(2):
+        shop.app.send_task(other, (3,), durable=other != "ordinary")
+    holder.get(60)
+
+
 def test_a_busy_prefork_pool_shares_writes_although_members_are_killed_revoked_and_interrupted(shop):
     killed, revoked, *others = [send(shop, "many_steps", 400, tenant=f"t{number % 3}") for number in range(11)]
     interrupted = send(shop, "many_steps", 40_000, soft_time_limit=2)

@@ -74,6 +74,8 @@ class Claimer:
         self.planner = Planner(store, runtime, held, pool, peers, poller)
         self.gates: list[Gate] = []
         """The checks with which features keep some work from starting in this worker."""
+        self.on_no_claim: Callable[[], None] = lambda: None
+        """Called when a step claims nothing. Effects that are still due then wait for a process."""
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._slowed = SlowedSearches(runtime.clock, self.planner)
         self._backfills = BackfillTurns(store, self.planner, runtime.default_queue)
@@ -182,6 +184,7 @@ class Claimer:
             self._claim(decision)
             wait_s = 0.0
         else:
+            self.on_no_claim()
             wait_s = decision.wait_s
         for queue in planner.queues_for_others():
             self._wakeups.ask_some_to_poll(self._peers.queue_topic(queue))

@@ -79,12 +79,17 @@ class MongoResults:
         fields |= dict.fromkeys(RECEIPT_FIELDS, True)
         fields["replies"] = {"$filter": {"input": entries_of("steps"), "cond": is_asked}}
         query = {"_id": {"$in": list({effect_id for effect_id, _signal_id in asked})}}
+        keys = {reply_key(*one): one for one in asked}
+        # Receipts are read last, because a reply is stored there before it leaves its task.
+        receipts = {"coll": RESULTS, "pipeline": [{"$match": {"_id": {"$in": list(keys)}}}]}
+        pipeline = [{"$match": query}, {"$project": fields}, {"$unionWith": receipts}]
         with translated():
-            tasks = list(self._database[EFFECTS].find(query, fields, hint=BY_ID, batch_size=len(asked) + 1))
+            found = list(self._database[EFFECTS].aggregate(pipeline, hint=BY_ID, batchSize=2 * len(asked) + 1))
+        tasks = [one for one in found if "replies" in one]
         replies = {(task["_id"], one["v"]["reply_to"]): one["v"]["value"] for task in tasks for one in task["replies"]}
         with_receipts = {task["_id"] for task in tasks if has_receipts(task)}
-        if keys := {reply_key(*one): one for one in asked if one[0] in with_receipts}:
-            replies |= {keys[key]: value.text for key, value in self.values(list(keys)).items()}
+        kept = {keys[one["_id"]]: one["value"] for one in found if isinstance(one.get("value"), str)}
+        replies |= {one: text for one, text in kept.items() if one[0] in with_receipts}
         may_reply = {task.effect_id for task in map(StoredEffect, tasks) if _may_reply(task)}
         failed = {task["_id"] for task in tasks if task.get("state") == State.FAILED}
         return {one: Answer(replies.get(one, ""), one[0] not in may_reply, one[0] in failed) for one in asked}

@@ -121,6 +121,7 @@ class PoolFeeder:
         self._stalls = StallWatch(self, dispatcher, self._prefork, self._installation.settings.limits)
         if dispatcher is not None:
             dispatcher.leases.recovery.may_reclaim = self._stalls.may_reclaim
+            dispatcher.claimer.on_no_claim = self._share_room
         for loop in (self._stalls.loop, self.loop, self.stopper.loop):
             loop.start()
 
@@ -140,6 +141,7 @@ class PoolFeeder:
 
     def close(self) -> None:
         """Close the sockets, and let go of the requests that the stopped pool will never finish."""
+        self._installation.tasks.note_room(has_room=False)
         self.loop.stop()
         self.stopper.loop.stop()
         if self._stalls is not None:
@@ -263,6 +265,16 @@ class PoolFeeder:
         # stopped raises AttributeError for it.
         return int(pool.limit if pool.is_green or self.is_stopping() else pool.num_processes)
 
+    def _share_room(self) -> None:
+        """Tell the runs whether other work wants their processes.
+
+        A full worker that does not prefetch cannot know of the broker's messages, and nor can the solo pool.
+        """
+        may_have_more = self.is_solo or not self._prefetches
+        may_have_more |= hasattr(self, "dispatcher") and self.dispatcher.claimer.planner.has_due
+        wanted = len(state.reserved_requests) + len(self._queued) + may_have_more
+        self._installation.tasks.note_room(has_room=wanted <= self._size())
+
     def _ordinary(self) -> int:
         return max(0, len(state.reserved_requests) - len(self._requests))
 
@@ -364,6 +376,7 @@ class PoolFeeder:
         self._received_at = time.monotonic()
         if not isinstance(request, OutboxRequest):
             self._ordinary_at = self._received_at
+            self._share_room()
             self.loop.wake_if_resting()
             if hasattr(self, "dispatcher"):
                 self.dispatcher.note_busy()
@@ -394,6 +407,7 @@ class PoolFeeder:
                 request = self._resubmit.popleft()
                 if not request.submitted and not request.ended:  # Each lost connection queues a waiting request again.
                     self._execute(request)
+            self._share_room()
             while self._can_hand_over():
                 self._hand_over(self._queued.popleft())
                 if self.is_solo:  # It has run, and the worker must now look at its broker and timers.

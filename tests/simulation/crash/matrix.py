@@ -64,6 +64,7 @@ READS = frozenset(
         "effects.recipient",
         "effects.count_in_key",
         "effects.caller",
+        "effects.arrivals",
         "effects.chord_head",
         "effects.newer_call",
         "effects.overtaking_call",

@@ -23,6 +23,7 @@ from tests.simulation.crash.step_plays import (
     _rounds,
     _row,
     _run,
+    _run_step,
     _signal,
     _stored,
     _task,
@@ -55,6 +56,15 @@ def closes(self):
     while signal := self.step.receive("next", "item", timeout=0, close=True):
         values.append(signal.value)
     _note("read", tuple(values))
+
+
+@_task
+def takes_and_looks(self):
+    first = self.step.receive("next", "item").value
+    _note("saw", ("time", self.step.now()))
+    second = self.step.receive("next", "item").value
+    _run_step(self, "a")
+    _note("saw", ("values", (first, second, self.step.receive("look", "item", timeout=0))))
 
 
 @_task
@@ -160,6 +170,12 @@ def _each_is_handled_by_one_call(scene):
 _BOTH = _remembers()
 OF_SIGNALS = (
     _play("receive and reply", _stored(answers, _run), _BOTH, _then(_signal, _run), **_SENT),
+    _play(
+        "waits that share the next step's write",
+        _stored(takes_and_looks, _run, _signal),
+        _finishes("a", values=("one", "two", None)),
+        promise="T13",
+    ),
     _play(
         "signal behind an undelivered one",
         _stored(answers, _run, _first_signal_in_transaction),

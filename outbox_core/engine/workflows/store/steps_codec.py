@@ -77,27 +77,29 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
 
 
 def step_update(
-    position: int, step: StoredStep, retries: int, lease_ends: datetime | None, path: PathChange | None
+    steps: Mapping[int, StoredStep], retries: int, lease_ends: datetime | None, path: PathChange | None
 ) -> dict[str, Any]:
-    """Return the update that records a step.
+    """Return the update that records steps at these positions.
 
     It is not a pipeline, which would cost more with each earlier step. It resets `attempts`, because a task that has
     stored a step has made progress since its earlier crashes.
     """
-    fields: dict[str, Any] = {f"steps.{position}": step_document(step), "attempts": 0}
-    fields |= _group_fields(position, step)
-    if step.taken:
-        fields[f"signals.{step.signal}"] = None
-    if step.taken or step.reply_to:
-        fields[MOVES_SIGNALS] = True
+    fields: dict[str, Any] = {"attempts": 0}
     if path is not None and path is not NO_CHANGE:
         fields |= path_values(path)
-    if retries and step.is_progress:
-        fields["retries_base"] = retries
     if lease_ends is not None:
         fields["not_before"] = lease_ends
-    if step.is_progress:
-        fields["waiting_since"] = None
+    for position, step in steps.items():
+        fields[f"steps.{position}"] = step_document(step)
+        fields |= _group_fields(position, step)
+        if step.taken:
+            fields[f"signals.{step.signal}"] = None
+        if step.taken or step.reply_to:
+            fields[MOVES_SIGNALS] = True
+        if step.is_progress:
+            fields["waiting_since"] = None
+            if retries:
+                fields["retries_base"] = retries
     update = {"$set": {name: value for name, value in fields.items() if value is not None}}
     removed = {name: "" for name, value in fields.items() if value is None}
     return {**update, "$unset": removed} if removed else update
