@@ -84,7 +84,7 @@ class MongoResults:
         receipts = {"coll": RESULTS, "pipeline": [{"$match": {"_id": {"$in": list(keys)}}}]}
         pipeline = [{"$match": query}, {"$project": fields}, {"$unionWith": receipts}]
         with translated():
-            found = list(self._database[EFFECTS].aggregate(pipeline, hint=BY_ID, batchSize=2 * len(asked) + 1))
+            found = list(self._database[EFFECTS].aggregate(pipeline, hint="_id_", batchSize=2 * len(asked) + 1))
         tasks = [one for one in found if "replies" in one]
         replies = {(task["_id"], one["v"]["reply_to"]): one["v"]["value"] for task in tasks for one in task["replies"]}
         with_receipts = {task["_id"] for task in tasks if has_receipts(task)}
