@@ -38,14 +38,14 @@ class UsualDelay:
     """Learns how long to wait before the first look, so that most such looks succeed and few are late."""
 
     SHORTEST_S = 0.001
+    LONGEST_S = 0.015
 
-    def __init__(self, longest_s: float) -> None:
-        self._longest_s = longest_s
-        self.seconds = longest_s / 2
+    def __init__(self) -> None:
+        self.seconds = self.LONGEST_S / 2
 
     def note(self, *, is_enough: bool) -> None:
         """Note whether a first look has succeeded. The delay is steady when about two in three do."""
-        self.seconds = min(max(self.seconds * (0.95 if is_enough else 1.1), self.SHORTEST_S), self._longest_s)
+        self.seconds = min(max(self.seconds * (0.95 if is_enough else 1.1), self.SHORTEST_S), self.LONGEST_S)
 
 
 class Needs:

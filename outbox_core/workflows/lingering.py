@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from outbox_core.workflows.table import StepTable
     from outbox_core.workflows.writer import StepWriter
 
-_LINGER = timedelta(milliseconds=50)
-"""How long one wait looks for its signal. That is about the cost of suspending and resuming the task."""
+_LINGER = timedelta(milliseconds=100)
+"""How long one wait looks for its signal. Suspending and resuming a task takes almost as long, and more CPU time."""
 _RECENT = timedelta(seconds=1)
 _LONGEST_PAUSE_S = 0.005
 
@@ -42,7 +42,7 @@ class Lingering:
         self._table = table
         self._writer = writer
         self._slice_ends: datetime | None = None
-        self._delay = UsualDelay(_LONGEST_PAUSE_S)
+        self._delay = UsualDelay()
 
     def wait(self, take: Callable[[], StoredStep | None], until: datetime | None) -> StoredStep | None:
         """Read new signals until `take` returns a step, and return that. Returns None if the run should not go on."""
@@ -92,5 +92,5 @@ class Lingering:
                 if taken := take():
                     self._delay.note(is_enough=looks == 1)
                     return taken
-            pause_s = min(looks * UsualDelay.SHORTEST_S, _LONGEST_PAUSE_S)
+            pause_s = min((looks + 1) * UsualDelay.SHORTEST_S, _LONGEST_PAUSE_S)
         return None
