@@ -58,7 +58,7 @@ def _cost(system: Pool, mode: str, count: int) -> dict[str, float]:
 
 def _speeds(bench: Bench, source: Path) -> dict[str, float]:
     """Measure each way to talk to an entity. Each has its own entity, which has started before the measurement."""
-    signals, batched, asks = bench.size((1_000, 2_000, 300), (50, 50, 20))
+    signals, batched, asks = bench.size((1_000, 1_000, 300), (100, 250, 40))
     found = {}
     with durable_pool(bench, source, app=_APP) as (system, _stage):
         system.add_workers(2)

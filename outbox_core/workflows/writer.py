@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from celery.exceptions import SoftTimeLimitExceeded
 
+from outbox_core.common.copying import replaced
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import CHUNK_CHECK, new_chunk
@@ -228,7 +229,7 @@ class StepWriter:
                 if self._table.path.expected is not None or not is_enough_for_page(len(in_document), self._table.size):
                     return
                 movable = self._movable()
-                steps = {position: replace(in_document[position], pages=()) for position in movable}
+                steps = {position: replaced(in_document[position], pages=()) for position in movable}
             size = sum(step.size for step in steps.values())
             if not is_enough_for_page(len(steps), size) or is_built_in(run.effect.name):
                 return
