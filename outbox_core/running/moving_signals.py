@@ -19,7 +19,7 @@ import json
 import logging
 from dataclasses import replace
 from datetime import datetime, timedelta
-from itertools import accumulate, takewhile
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.limits import DONE_TTL
@@ -208,8 +208,7 @@ class _Mover:
         capacity = MAX_SIGNALS
         if page[0].left_by:
             capacity = min(capacity, _FIRST_PAGE + recipient.received - recipient.signals)
-        sizes = accumulate(one.signal.size for one in page[: max(0, capacity - recipient.signals)])
-        fitting = page[: max(sum(recipient.size + size <= MAX_SIGNAL_BYTES for size in sizes), not recipient.signals)]
+        fitting = page[: min(recipient.fitting([one.signal for one in page]), max(0, capacity - recipient.signals))]
         # Each write rewrites the window, so a task that is still reading gets its next signals in large pages.
         is_half_empty = 2 * recipient.signals <= capacity and 2 * recipient.size <= MAX_SIGNAL_BYTES
         is_all = is_all and len(fitting) == len(page)

@@ -12,7 +12,7 @@ from contextlib import (
     suppress,
 )
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.reused_ids import failing_last
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Store
     from outbox_core.events.model import TenantEvent
     from outbox_core.tasks.outbox_base import OutboxBase
-    from outbox_core.tasks.signals.batching import Allowance
+    from outbox_core.tasks.signals.batching import Allowance, BatchedSignal
 
-    Work = NewTask | TenantEvent
+    Work: TypeAlias = NewTask | TenantEvent | BatchedSignal
     Write = Callable[[Sequence[Work], object], object]
     InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
     Defer = Callable[..., AbstractAsyncContextManager[None]]
@@ -68,6 +68,7 @@ class TaskBlock:
         self._stack = ExitStack()
         self._deferred = AsyncExitStack()
         self._awaits = True
+        self._has_signals = False
         self._outer: TaskBlock | None = None
         self.recipients: dict[object, Allowance] = {}
         """The tasks and entities that the block has signalled; see `tasks/signals/batching.py`."""
@@ -107,6 +108,11 @@ class TaskBlock:
         """Return whether the block buffers the calls for this store and transaction."""
         return self._open and within is self._within and store is self._outbox.store
 
+    def add_signal(self, signal: BatchedSignal) -> bool:
+        """Buffer a signal that the block `takes`."""
+        self._has_signals = True
+        return self.add(self._write, [signal], self._within)
+
     def flush_signals(self) -> None:
         """Store the signals that this block and those around it have buffered, because a later one is sent at once.
 
@@ -114,8 +120,9 @@ class TaskBlock:
         """
         if self._outer is not None:
             self._outer.flush_signals()
-        if self._open and self.recipients and any(call.waiting_signal for call in self.calls):
+        if self._open and self._has_signals:
             self._flush(self._within)
+            self._has_signals = bool(self._work)
 
     @property
     def is_stored(self) -> bool:

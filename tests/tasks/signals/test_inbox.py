@@ -223,6 +223,21 @@ def test_a_signal_whose_write_was_unclear_is_not_sent_to_the_next_call(box, monk
     assert box.read() == [["once"]]
 
 
+def test_a_batch_whose_write_was_unclear_is_not_sent_to_the_next_call(box, monkeypatch, kit):
+    entity = box.define(lambda _task, take: [take(), take(), take()])
+    deliver = MongoEffectStore.deliver
+
+    def unclear(*args, **options):
+        monkeypatch.setattr(MongoEffectStore, "deliver", deliver)
+        deliver(*args, **options)
+        Context().run(kit.drain_and_run_all)
+        raise TransientError("no answer")
+
+    monkeypatch.setattr(MongoEffectStore, "deliver", unclear)
+    send(box.outbox, "batch", entity, range(6))
+    assert box.read() == [[0, 1, 2], [3, 4, 5]]
+
+
 def test_an_ask_follows_its_signal_to_the_next_call(box):
     entity = box.define(until_the_end)
     box.outbox.signal(entity, "end", "first")
