@@ -80,6 +80,10 @@ def _release(label: str, figure: str) -> Row:
     return Row(label, "cost-busy", _figures(f"outbox/{figure}", f"release/{figure}"), LOWER)
 
 
+def _entity(label: str, figure: str, better: int) -> Row:
+    return Row(label, "entity-speed", _figures(f"{figure}/outbox", f"{figure}/0.9.0"), better)
+
+
 def _beside_batch(label: str, other: str) -> Row:
     return Row(label, "batches", _figures("batch", other), HIGHER)
 
@@ -149,6 +153,13 @@ _LONG = (
     _long("CPU for that wait, relative to one after 20 such results", "large"),
     _long("CPU for a wait after 1,950 small steps, relative to one after 20", "small"),
 )
+_ENTITIES = (
+    _entity("Signals/s from a sender in a loop", "signals a second from a loop", HIGHER),
+    _entity("Signals/s from `outbox.batch()`", "signals a second from batches", HIGHER),
+    _entity("One `ask` after another, median, ms", "median ms of an ask", LOWER),
+    _entity("MongoDB commands per signal from a loop", "commands for a signal from a loop", LOWER),
+    _entity("MongoDB commands per `ask`", "commands for an ask", LOWER),
+)
 _BATCHES = (
     _beside_batch("A batch task, against single durable tasks", "single"),
     _beside_batch("Against celery-batches", "celery-batches"),
@@ -178,6 +189,7 @@ TABLES = {
     "sql": (("Workload", _OURS, _DJANGO, "Ratio"), _SQL),
     "steps": (("Workflows/s", _OURS, "DBOS", "Ratio"), _STEPS),
     "long": (("Long workflow", "Synchronous", "Async"), _LONG),
+    "entities": (("One entity", "This release", "0.9.0", "Ratio"), _ENTITIES),
     "batches": (("No-op jobs/s", _OURS, "Other", "Ratio"), _BATCHES),
     "async": (("Coroutines of 1 s", _OURS, "Other", "Ratio"), _ASYNC),
     "events": (("Workload", _OURS, "Baseline", "Ratio"), _EVENTS),
