@@ -38,7 +38,7 @@ from outbox_core.tasks.sql.rows import decode_calls
 from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.workflows.steps import Recipient
@@ -216,7 +216,7 @@ class _Mover:
     def _move(self, recipient: Recipient, page: Sequence[WaitingSignal], *, is_all: bool) -> bool:
         """Move what the window has room for, or else the signal that the task waits for."""
         workflow = self._workflow(recipient)
-        awaited = () if recipient.has_ended else workflow.missing_signal_names()
+        awaited = {} if recipient.has_ended else workflow.missing_signals()
         capacity = MAX_SIGNALS
         if page[0].left_by:
             capacity = min(capacity, _FIRST_PAGE + recipient.received - recipient.signals)
@@ -243,7 +243,9 @@ class _Mover:
             self._effects.note_waiting_line(recipient.task_id, self._line)
         return True
 
-    def _first_awaited(self, recipient: Recipient, first: WaitingSignal, names: Sequence[str]) -> WaitingSignal | None:
+    def _first_awaited(
+        self, recipient: Recipient, first: WaitingSignal, names: Mapping[str, datetime | None]
+    ) -> WaitingSignal | None:
         """Only one signal may pass the others. A second might be younger than one that the next wait also takes."""
         running = self._entity.call
         task_ids = {
@@ -252,7 +254,8 @@ class _Mover:
             *([""] if running and running.task_id == recipient.task_id else ()),
         }
         found = self._effects.waiting_signals(self._line, _AWAITED, names)[0] if names else ()
-        return next((one for one in found if one.task_id in task_ids), None)
+        own = (one for one in found if one.task_id in task_ids)
+        return next((one for one in own if not one.signal.is_after(names[one.signal.name])), None)
 
     def _workflow(self, recipient: Recipient) -> Workflow:
         caller = self._effects.caller(recipient.task_id)

@@ -47,3 +47,17 @@ def test_a_call_that_fails_after_it_was_revoked_leaves_its_signals_as_failed_cal
     entity = box.define(code)
     send(box.outbox, "directly", entity, range(6))
     assert (box.read("10s"), len(box.failed())) == ([], 6)
+
+
+def test_a_signal_that_was_sent_in_time_passes_a_window_of_late_ones(box, kit):
+    entity = box.define(lambda _task, take: take(timeout=10))
+    entity.delay()
+    box.read()
+
+    def commit_late(_transaction):
+        box.outbox.signal(entity, "add", "in time")
+        kit.advance(timedelta(seconds=20))
+        Context().run(send, box.outbox, "directly", entity, range(4))
+
+    box.outbox.run_in_transaction("default", commit_late)
+    assert box.read("5s")[0] == ["in time"]
