@@ -127,9 +127,9 @@ class _Mover:
         is_all = len(page) == len(read) and not has_more
         if not first.signal.name:
             self._finish(page, InvalidInputError("the call is damaged, so its signal cannot be read"))
-        elif self._was_cancelled(first):
+        elif self._entity.refuses(first):
             text = unread_error(self._entity.last_id, first.signal, "was cancelled before it had read")
-            self._finish(page, CallEndedError(text))
+            self._finish(page, CallEndedError(text), self._entity.last_id)
         elif first.task_id:
             return self._move_to_task(page, is_all=is_all)
         else:
@@ -140,13 +140,7 @@ class _Mover:
         """Return whether two signals have the same fate. One that may follow rows in PostgreSQL must hold the key."""
         if other.awaits_relay or other.task_id != first.task_id or bool(other.signal.name) != bool(first.signal.name):
             return False
-        return self._was_cancelled(other) == self._was_cancelled(first)
-
-    def _was_cancelled(self, one: WaitingSignal) -> bool:
-        """Return whether a signal to a signature was sent before the entity's last call was cancelled."""
-        if not self._entity.was_cancelled or one.task_id or one.is_for_new_call or one.was_retried:
-            return False
-        return bool(self._entity.ended_at and one.signal.at and one.signal.at <= self._entity.ended_at)
+        return self._entity.refuses(other) == self._entity.refuses(first)
 
     def _move_to_task(self, page: Sequence[WaitingSignal], *, is_all: bool) -> bool:
         task_id, name = page[0].task_id, page[0].signal.name
@@ -277,7 +271,7 @@ class _Mover:
                 by_error[error] = [one]
         for outcome, signals in by_error.items():
             if signals:
-                self._finish(signals, outcome)
+                self._finish(signals, outcome, recipient.task_id)
         return is_whole
 
     def _without_repeats(
@@ -305,9 +299,9 @@ class _Mover:
         routes = self._store.part(MongoResults).swap(expected, recipient.task_id, DONE_TTL)
         return list(page[: len(list(takewhile(lambda key: routes[key] == recipient.task_id, keys)))])
 
-    def _finish(self, signals: Sequence[WaitingSignal], error: Exception | None = None) -> None:
+    def _finish(self, signals: Sequence[WaitingSignal], error: Exception | None = None, task_id: str = "") -> None:
         """End the calls of signals. Raises the `error` if the holder's own is among them."""
-        self._effects.finish_signals(self._line, signals, error)
+        self._effects.finish_signals(self._line, signals, error, task_id)
         if any(one.effect_id == self._run.effect.effect_id for one in signals):
             if error is not None:
                 raise error

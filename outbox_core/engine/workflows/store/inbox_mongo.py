@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.workflows.signal_lines import WaitingSignal
     from outbox_core.engine.workflows.steps import Signal
 
 _FIELDS = (
@@ -67,6 +68,12 @@ class Entity(NamedTuple):
     ended_at: datetime | None = None
     """When that has ended, or was revoked."""
     was_cancelled: bool = False
+
+    def refuses(self, one: WaitingSignal) -> bool:
+        """Return whether a signal to the signature was sent before the last call was cancelled."""
+        if not self.was_cancelled or one.task_id or one.is_for_new_call or one.was_retried:
+            return False
+        return bool(self.ended_at and one.signal.at and one.signal.at <= self.ended_at)
 
 
 class Inboxes(UniqueKeys):
@@ -188,7 +195,9 @@ class Inboxes(UniqueKeys):
             is_unchanged = {"$eq": [RECEIVED, recipient.received]}
             is_open = {"$and": [is_recent, {"$not": [IS_ENDING]}, {"$not": [IS_CLOSED]}]}
             query = {**self._task(recipient.task_id), "$expr": {"$or": [is_unchanged, is_open]}}
-        if not recipient.has_ended:
+        if recipient.has_ended:
+            query["erased"] = None
+        else:
             query |= {"$or": [{"state": {"$ne": State.DONE.value}}, CONTINUED]}
             query |= {"revoked": {"$ne": True}, "undone_by": None}
         return self._update(query, append_update(recipient.queue, signals, drained_line))

@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 _FIELDS = ["bot_id", "message", "position", "created_at", "error_class", AWAITS_RELAY, WAITING_SIGNAL]
 _IN_ORDER = [("position", 1), ("_id", 1)]
 _BATCH = 250
+UNREAD_BY = "unread_by"
+"""The field of a refused signal's call with the task that did not read it. That task's erasure includes the call."""
+
 _RECOUNT = timedelta(seconds=10)
 _REFUSALS = {CallEndedError.__name__, InvalidInputError.__name__}
 
@@ -59,7 +62,7 @@ class SignalLines(EffectCollections):
         size = 0
 
         def add(document: Mapping[str, Any]) -> int:
-            one = _waiting(document)
+            one = decode_waiting(document)
             if names and one.signal.name not in names:
                 return 0
             found.append(((StoredEffect(document).key_position, one.effect_id), one))
@@ -80,10 +83,12 @@ class SignalLines(EffectCollections):
         in_order = [one for _place, one in sorted(dict(found).items(), key=itemgetter(0))]
         return in_order[:read] if has_more else in_order, has_more
 
-    def finish_signals(self, line: str, signals: Sequence[WaitingSignal], error: Exception | None = None) -> None:
+    def finish_signals(
+        self, line: str, signals: Sequence[WaitingSignal], error: Exception | None = None, task_id: str = ""
+    ) -> None:
         """End the calls of signals that are in their window or, with an `error`, keep them as failed calls.
 
-        The line's holder ends with its run, and is only marked.
+        The line's holder ends with its run, and is only marked. `task_id` is the task that refused signals were for.
         """
         ids = [one.effect_id for one in signals]
         if error is None:
@@ -94,15 +99,18 @@ class SignalLines(EffectCollections):
             fields["review_at"] = {"$cond": ["$keeps_id", end, "$$REMOVE"]}
         else:
             fields = edge_update(REFUSE_SIGNAL, TransitionValues(error=str(error), error_class=type(error).__name__))
-            fields = fields[0]["$set"]
+            fields = {**fields[0]["$set"], UNREAD_BY: {"$literal": task_id}}
         fields["key_changed"] = "$$REMOVE"  # The holder's outcome has the key checked.
         blocked = edge_filter(MOVE_SIGNAL, self._tenant, ids)
-        writes: list[UpdateMany | UpdateOne] = [UpdateMany(blocked, [{"$set": fields}], hint=BY_ID)]
-        if error is None:
-            holder = {"tenant_id": self._tenant, "ordering_key": line, "key_held": True, "_id": {"$in": ids}}
-            writes.append(UpdateOne(holder, {"$set": {MOVED: True}}, hint="key_held"))
+        holder = {"tenant_id": self._tenant, "ordering_key": line, "key_held": True, "_id": {"$in": ids}}
+        mark = {MOVED: True} if error is None else {UNREAD_BY: task_id}
         with translated():
-            self._effects.bulk_write(writes)
+            self._effects.bulk_write(
+                [
+                    UpdateMany(blocked, [{"$set": fields}], hint=BY_ID),
+                    UpdateOne(holder, {"$set": mark}, hint="key_held"),
+                ]
+            )
         if sizes := [one.counted_bytes for one in signals if one.counted_bytes is not None]:
             self._add_to_tally(line, Amount(-len(sizes), -sum(sizes)), {}, {})
 
@@ -133,10 +141,11 @@ class SignalLines(EffectCollections):
         self._add_to_tally(line, exact.minus(tally), {"counted_at": counted_at}, {"counted_at": NOW})
         return exact
 
-    def count_waiting(self, line: str) -> Amount:
-        """Count the signals of a line."""
+    def count_waiting(self, line: str, *, with_size: bool = True) -> Amount:
+        """Count the signals of a line. Without their size, that reads only index keys."""
         own = {"tenant_id": self._tenant, "ordering_key": line}
-        sums = {"$group": {"_id": None, "signals": {"$sum": 1}, "size": {"$sum": f"${WAITING_SIGNAL}.bytes"}}}
+        size = f"${WAITING_SIGNAL}.bytes" if with_size else 0
+        sums = {"$group": {"_id": None, "signals": {"$sum": 1}, "size": {"$sum": size}}}
         parts: dict[str, Any] = {"ordered": {"state": State.BLOCKED.value}, "key_held": {"key_held": True, MOVED: None}}
         with translated():
             found = [
@@ -177,7 +186,8 @@ def waking_holders(tenant_id: str, lines: Collection[str], pause: timedelta = ti
     return UpdateMany(holders, [{"$set": fields}], hint="key_held")
 
 
-def _waiting(document: Mapping[str, Any]) -> WaitingSignal:
+def decode_waiting(document: Mapping[str, Any]) -> WaitingSignal:
+    """Return the signal in a call of a line. A damaged one has no name."""
     stored = StoredEffect(document)
     one = WaitingSignal(stored.effect_id, Signal("", "", ""))
     with suppress(ValueError):
