@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -38,6 +38,9 @@ LINES = join_key(TASKS, "signal:")
 """The beginning of each line's ordering key."""
 
 ENTITY_LINES = f"{LINES}entity:"
+
+_SENDING = timedelta(seconds=1)
+"""A position is a time in microseconds. It is allocated a moment before its signal is stored."""
 
 
 class Amount(NamedTuple):
@@ -160,7 +163,10 @@ def left_signals(task: StoredEffect, workflow: Workflow, seen: Container[int], b
         trace=only_tags(task.document.get("trace") or {}),
     )
     calls = {}
-    for position, (at, signal) in enumerate(unread.items(), min(before, 0) - len(unread)):
+    # Failed calls are placed by time, so that a retry does not mix them with those that other calls have left.
+    sent_at = min((signal.at for signal in unread.values() if signal.at), default=None)
+    by_time = int((sent_at - _SENDING).timestamp() * 1_000_000) if sent_at else 0
+    for offset, (at, signal) in enumerate(unread.items(), -len(unread)):
         delivery_id = f"{delivery_prefix(task.task_id, signal.signal_id)}:{_digest(f'{workflow.replacement}|{at}')[:8]}"
         call = entity_delivery(like, task.unique_key, signal, delivery_id, left_by=task.task_id)
         error = ""
@@ -168,6 +174,7 @@ def left_signals(task: StoredEffect, workflow: Workflow, seen: Container[int], b
             error = unread_error(task.task_id, signal, "was cancelled before it had read")
         elif at in seen and not workflow.has_read_signal:
             error = unread_error(task.task_id, signal, "has ended without reading any signal, such as")
+        position = offset + (min(before or by_time, by_time) if error else min(before, 0))
         calls[at] = replace(call, kept_position=position, error=error, waiting_signal=None)
     return calls
 
