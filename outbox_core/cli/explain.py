@@ -93,7 +93,7 @@ def explain(
       "rule", "event", "card", "asked", "steps": [{"label", "kind", "at",
       "value", "error", "error_class", "caught", "is_unreached"}], "signals":
       [{"signal_id", "name", "value"}], "questions": [the same, with "state"
-      and "reply"], "wait": {"kind", "name", "until",
+      and "reply"], "unread_signals", "wait": {"kind", "name", "until",
       "children", "held_at", "next_try"} or null, "status", "reasons",
       "skipped_wait", "patches"}
     "run" is {"bot_id", "worker", "started_at", "finished_at", "result",
@@ -294,11 +294,12 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     if len(found.patches) > shown:
         yield f"  and {len(found.patches) - shown} more; --json shows all"
     if found.signals:
-        yield f"signals that were received but not used yet, with their values ({len(found.signals)}):"
+        yield f"signals that were received but not used yet, with their values ({found.unread_signals:,}):"
     for signal in found.signals[:shown]:
         yield f"  {signal.name} (id {signal.signal_id})" + (f": {signal.value}" if signal.value else "")
-    if len(found.signals) > shown:
-        yield f"  and {len(found.signals) - shown} more; --json shows all"
+    if more := found.unread_signals - len(found.signals[:shown]):
+        listed = "all" if found.unread_signals == len(found.signals) else f"the oldest {len(found.signals):,}"
+        yield f"  and {more:,} more; --json shows {listed}"
     for question in [one for one in found.questions if one.state == "read"][:shown]:
         yield f"question without a reply: {question.name} (id {question.signal_id}) {question.value}".rstrip()
 

@@ -35,6 +35,7 @@ from outbox_core.observers.consumers import LetterState, letter_of_delivery
 from outbox_core.observers.observers import forbid_in_observer
 from outbox_core.observers.store.protocols import LifecycleDatabase, MongoLifecycle
 from outbox_core.operations.despite import RetryReview, survey, with_despite
+from outbox_core.operations.failed_signals import with_signals_in_order
 from outbox_core.operations.masking import for_display
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
 from outbox_core.operations.tasks.changes import TaskAction
@@ -372,6 +373,12 @@ def settle_dead_letters(  # noqa: PLR0913 - `progress` and `report` are passed o
     settler = PageSettler(store, runtime, settling, request, by_filter=isinstance(letters, DeadFilter))
     size = min(_SETTLE_PAGE, limiter.rate)
     pages = _pages(store, runtime, letters, size) if isinstance(letters, DeadFilter) else pages_of(letters, size)
+    if settling is Settling.REPLAY and (effects := _effects_of(store)):
+
+        def read(ids: Sequence[str]) -> Iterable[StoredEffect]:
+            return with_retries(runtime, partial(effects.stored, ids)).values()
+
+        pages = with_signals_in_order(pages, size, read, partial(letter_of_effect, store.tenant_id))
     return limiter.apply(settler.settle, pages, report or SettleReport(), progress)
 
 

@@ -12,6 +12,7 @@ from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.redaction import MAY_HAVE_SECRET, redact_value
 from outbox_core.engine.model.call_messages import ENCODED, read_message
 from outbox_core.engine.model.chunks import LARGE, is_large
+from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY
 from outbox_core.operations.masking import without_secrets
 from outbox_core.operations.tasks.searching import ArgumentSearch
 from outbox_core.tasks.display import BASE64, EMBEDDED, hides_arguments, json_text
@@ -45,7 +46,12 @@ class CountingSearch(ArgumentSearch):
             return False
         is_match = super().matches(effect)
         is_selected = is_match or effect.task_id == self.task_id
-        reason = "" if is_selected else self._why_unsearchable(effect)
+        if is_selected:
+            reason = ""
+        elif effect.name in {DELIVER, SIGNAL_ENTITY}:
+            reason = "holds a signal that may have the data" if self._may_be_in(effect.message) else ""
+        else:
+            reason = self._why_unsearchable(effect)
         if reason:
             self._leftovers.add_unsearchable(effect.effect_id, f"{effect.name} {reason}")
         if is_selected or reason:

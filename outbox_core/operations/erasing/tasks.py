@@ -159,7 +159,7 @@ class TaskEraser:
                 gone = [task.effect_id for task in self._store.part(MongoEventSearch).tasks(page) if task.is_erased]
             for effect_id in gone:
                 self.leftovers.remove(effect_id)
-        for effect_id in self._counted:
+        for effect_id in (*self._counted, *self._changer.erased_signals):
             self.leftovers.remove(effect_id)
         self._changer.results.await_workers()
         return self.leftovers.added_to(report, self._changer.results.remaining())

@@ -321,6 +321,8 @@ class EffectExplanation:
     oldest first. Only a task has `steps`, `signals`, `questions`, a `wait`, a `status` in Celery's words and the
     `reasons` why it has not run. `skipped_wait` and `patches` are as in `TaskDetail`.
 
+    `unread_signals` counts all unread signals, and `signals` has the oldest of them.
+
     In a `TaskDetail`, `steps` has only the last 2,000, and `earlier_steps` counts the others.
     """
 
@@ -336,6 +338,7 @@ class EffectExplanation:
     steps: tuple[StepSummary, ...] = ()
     earlier_steps: int = 0
     signals: tuple[SignalSummary, ...] = ()
+    unread_signals: int = 0
     questions: tuple[QuestionSummary, ...] = ()
     wait: WaitSummary | None = None
     status: str = ""

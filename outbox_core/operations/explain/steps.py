@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.redaction import redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.workflows.paths import step_label
+from outbox_core.engine.workflows.signal_lines import line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.model import QuestionSummary, SignalSummary, StepSummary, WaitSummary
 from outbox_core.tasks.display import hidden_in_task, hides_arguments, one_line, read_error
@@ -20,8 +21,11 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import SignalEntry, StepEntry
+    from outbox_core.engine.store.store import Tenant
+    from outbox_core.engine.workflows.steps import Signal
 
 _SHOWN_REPLIES = 20
+_SHOWN_WAITING = 20
 _REDACTED_CHARS = 1_000_000
 _SHORT_CHARS = 1_000
 """Redacting is slow, so a longer result is described by its size if `_REDACTED_CHARS` of results follow it."""
@@ -97,19 +101,37 @@ def _label(step: StepEntry) -> str:
     return one_line(step_label(step.name, step.number))
 
 
-def describe_signals(task: StoredEffect) -> tuple[SignalSummary, ...]:
-    """Return the signals that no wait has taken, oldest first."""
+def describe_signals(task: StoredEffect, waiting: Sequence[Signal] = ()) -> tuple[SignalSummary, ...]:
+    """Return the signals of a task's window that no wait has taken, oldest first, and then the `waiting` ones."""
     hidden = hides_arguments(task)
     taken = {step.signal_position for step in task.steps.values()}
+    unread: list[SignalEntry | Signal] = [signal for at, signal in task.signals.items() if at not in taken]
     return tuple(
         SignalSummary(
             signal_id=one_line(signal.signal_id),
             name=one_line(signal.name),
             value="" if hidden else _json_value(signal.value, signal.name, ()),
         )
-        for position, signal in task.signals.items()
-        if position not in taken
+        for signal in (*unread, *waiting)
     )
+
+
+def unread_signals(store: Tenant, task: StoredEffect) -> tuple[tuple[SignalSummary, ...], int]:
+    """Return the oldest of a task's unread signals, and the number of all, including those in its lines."""
+    lines = [line_of_task(task.task_id)] if task.is_task and not task.is_erased else []
+    if lines and task.unique_key:
+        entity = store.effects.entity(task.unique_key)
+        if task.task_id == (entity.call.task_id if entity.call else entity.last_id):
+            lines.append(line_of_entity(task.unique_key))
+    waiting: list[Signal] = []
+    others = 0
+    for line in lines:
+        first, has_more = store.effects.waiting_signals(line, _SHOWN_WAITING)
+        waiting += [one.signal for one in first]
+        if has_more:
+            others += max(store.effects.count_waiting(line, with_size=False).signals - len(first), 0)
+    shown = describe_signals(task, waiting)
+    return shown, len(shown) + others
 
 
 def describe_questions(task: StoredEffect, earlier: EarlierSteps = NONE_EARLIER) -> tuple[QuestionSummary, ...]:

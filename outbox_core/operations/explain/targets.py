@@ -50,9 +50,9 @@ from outbox_core.operations.explain.steps import (
     EarlierSteps,
     describe_patches,
     describe_questions,
-    describe_signals,
     describe_steps,
     describe_wait,
+    unread_signals,
 )
 from outbox_core.operations.explain.task import own_reasons, task_status
 from outbox_core.operations.explain.waiting import obstacles
@@ -204,10 +204,11 @@ def explain_stored(
         event = replace(event, rules=(), rows=(), left=())
     status = ""
     reasons: tuple[str, ...] = ()
+    signals, unread = unread_signals(store, stored) if stored else ((), 0)
     if stored is not None and (stored.is_task or (stored.is_match and not stored.has_made_call)):
         outside = obstacles(context, stored)
         effect = describe_effect(stored, context.now, outside, run)
-        status = task_status(context, stored)
+        status = task_status(context, stored, unread)
         reasons = (*own_reasons(context, stored), *outside)
     elif effect is None and stored is not None:
         paused = context.paused(stored.sub_id, stored.name)
@@ -230,7 +231,8 @@ def explain_stored(
         asked=asked,
         steps=describe_steps(stored, context.now, earlier) if stored else (),
         earlier_steps=earlier.number,
-        signals=describe_signals(stored) if stored else (),
+        signals=signals,
+        unread_signals=unread,
         questions=describe_questions(stored, earlier) if stored else (),
         wait=describe_wait(stored) if stored else None,
         status=status,

@@ -39,12 +39,14 @@ _GUIDE = "docs/how-to/release-workflow.md"
 _KILLING_POOLS = ("prefork", "gevent", "eventlet")
 
 
-def task_status(context: ExplainContext, effect: StoredEffect) -> str:
-    """Return one sentence about a task's state."""
+def task_status(context: ExplainContext, effect: StoredEffect, unread: int) -> str:
+    """Return one sentence about a task's state. `unread` is the number of its unread signals."""
     task = stored_task(effect, context.now)
     merged = effect.merged_calls
     calls = f"; {merged} later {'call was' if merged == 1 else 'calls were'} merged into it" if merged else ""
-    return _state_text(context, effect, task) + calls
+    has_error = task.state in {TaskState.FAILED, TaskState.RAISED}
+    signals = f"; {unread:,} {'signal is' if unread == 1 else 'signals are'} unread" if unread and has_error else ""
+    return _state_text(context, effect, task) + signals + calls
 
 
 def _state_text(context: ExplainContext, effect: StoredEffect, task: StoredTask) -> str:
@@ -79,16 +81,11 @@ def _in_step(task: StoredTask) -> str:
     return f" in step {task.error_step!r}" if task.error_step else ""
 
 
-def _unread_text(effect: StoredEffect) -> str:
-    count = len(describe_signals(effect))
-    return f"; {count:,} {'signal is' if count == 1 else 'signals are'} unread" if count else ""
-
-
 def _ending_text(effect: StoredEffect, task: StoredTask, now: datetime) -> str:
     ago = f" {span(now - task.finished_at)} ago" if task.finished_at else ""
     if task.state in {TaskState.FAILED, TaskState.RAISED}:
         ending = "failed" if task.state is TaskState.FAILED else "raised an expected exception"
-        return f"{ending}{ago}{_in_step(task)}: {task.error or 'no error is stored'}{_unread_text(effect)}"
+        return f"{ending}{ago}{_in_step(task)}: {task.error or 'no error is stored'}"
     outcome = effect.outcome
     if outcome == DropReason.REVOKED and effect.terminated_claim:
         return f"terminated{ago}"

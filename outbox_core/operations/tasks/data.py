@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
 from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.effect import STORE_CALLS
@@ -26,6 +27,7 @@ from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.tasks.reading import first_tasks
 from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.operations.tasks.store.search import MongoSearch
+from outbox_core.operations.tasks.store.signals import SignalErasure
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import STORED_STATES, TaskState
 
@@ -77,6 +79,8 @@ class DataChanger:
         self._to = to
         self._begun: set[str] = set()
         self.results = ResultEraser(store, runtime)
+        self.erased_signals: set[str] = set()
+        """The calls that held unread signals of the erased tasks."""
 
     def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
         """Change a page of tasks."""
@@ -104,6 +108,8 @@ class DataChanger:
         needed = tenant.part(MongoTenantTasks).not_erasable(rows)
         refused = {row.effect_id: _UNDOING if row.undone_by else _NEEDED for row in rows if row.effect_id in needed}
         refused |= {row.effect_id: f"it {reason}" for row in rows if (reason := uncalled_undos(row))}
+        erasable = [row for row in rows if row.effect_id not in refused and not row.is_unfinished]
+        refused |= self._erase_signals(tenant, erasable)
         report = SettleReport(failed=len(refused), failures=refused)
         rows = [row for row in rows if row.effect_id not in refused]
         if not rows:
@@ -127,10 +133,17 @@ class DataChanger:
         count = retry_transaction(tenant, self._runtime, write)
         return replace(report, settled=count, taken=len(rows) - count)
 
+    def _erase_signals(self, tenant: Tenant, tasks: Sequence[StoredEffect]) -> dict[str, str]:
+        """Erase the unread signals outside these tasks' documents, and return why some tasks must wait."""
+        erased, refused = tenant.part(SignalErasure).erase_signals([one for one in tasks if not is_built_in(one.name)])
+        self.erased_signals.update(erased)
+        return refused
+
     def erase_again(self, tasks: Sequence[StoredEffect]) -> None:
-        """Remove what erased tasks may have left: their copies and their output."""
+        """Remove what erased tasks may have left: their copies, their signals and their output."""
         self.erase_copies(tasks)
         for tenant_id, own in by_tenant(tasks).items():
+            self._erase_signals(self._store.tenant(tenant_id), own)
             self._store.tenant(tenant_id).part(MongoTenantTasks).erase_output(own)
 
     def erase_copies(self, work: Sequence[StoredEffect]) -> None:

@@ -128,6 +128,8 @@ class TaskReader:
             if read.after is None:
                 return
             scan = replace(scan, after=read.after)
+            if size == FIRST_READ_SIZE and not (to_end or read.after.effect_id):  # It has found too few.
+                scan = replace(scan, blocked_ids=search.blocked_ids(scan, FIRST_READ_SIZE))
             size = size if read.after.effect_id else min(4 * size, MAX_READ_SIZE)
 
     def _read(self, scan: TaskScan, size: int, limit: int) -> Read:

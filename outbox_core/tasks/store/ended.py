@@ -17,7 +17,7 @@ from outbox_core.engine.model.effect import STORE_CALLS
 from outbox_core.engine.model.states import State
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.store.chunks import CHUNKS
-from outbox_core.engine.store.effects_codec import EFFECTS
+from outbox_core.engine.store.effects_codec import EFFECTS, WAITING_SIGNAL
 from outbox_core.engine.workflows.store.chords_mongo import CHORDS
 from outbox_core.engine.workflows.store.paths_codec import PATH_FIELDS
 from outbox_core.tasks.store.erased_codec import ERASED_MESSAGE
@@ -36,6 +36,7 @@ _DATA = (
     "steps",
     "set_aside",
     "signals",
+    WAITING_SIGNAL,
     "undos",
     "has_undo",
     "undo_reports",

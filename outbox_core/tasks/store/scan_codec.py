@@ -16,7 +16,7 @@ from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.store.queues_codec import in_queue
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, LAST_DATE
 from outbox_core.engine.workflows.paths import OPEN_WAIT, STOPPED, split_label
-from outbox_core.engine.workflows.steps import SIGNAL_ENTITY, StepKind, wait_target
+from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY, StepKind, wait_target
 from outbox_core.engine.workflows.store.paths_codec import (
     HAS_CURRENT_WAIT,
     WITH_OPEN_WAIT,
@@ -103,6 +103,8 @@ def _range(scan: TaskScan) -> dict[str, Any]:
     states = {one for state in scan.states for one in STORED_STATES[state]}
     if scan.with_held:
         states.add(State.CLAIMED)
+    if scan.blocked_ids is not None and TASK in scan.kinds:
+        states.discard(State.BLOCKED)
     stored = sorted(one.value for one in states if one is State.BLOCKED or not scan.blocked)
     stored_kinds = {LAUNCH if kind == MATCH else kind for kind in scan.kinds}
     kind = TASK if TASK in scan.kinds else {"$in": sorted(stored_kinds)}
@@ -288,13 +290,21 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
         if LAUNCH not in scan.kinds:
             yield {"outcome": PROMOTED}
     elif scan.name is None and not scan.with_own:
-        # An erasure must reach the result of a task that a group has replaced, but a search does not cover results.
-        selected = [] if scan.with_erased or scan.patterns else [ACCUMULATE]
-        if scan.tags:  # A signal on its way would start a call with these tags.
-            selected.append(SIGNAL_ENTITY)
-            if scan.with_erased:
-                yield {"bot_id": SIGNAL_ENTITY, "state": State.DONE.value}
-        yield {"bot_id": {"$regex": OWN_TASKS.pattern, "$nin": selected}, "state": {"$ne": State.FAILED.value}}
+        yield from _own_tasks(scan)
+
+
+def _own_tasks(scan: TaskScan) -> Iterator[dict[str, Any]]:
+    """Yield the outbox's own tasks that a scan leaves out unless it names them."""
+    # An erasure must reach the result of a task that a group has replaced, but a search does not cover results.
+    selected = [] if scan.with_erased or scan.patterns else [ACCUMULATE]
+    if scan.with_outputs:  # An erasure lists the waiting signals that may have the data.
+        selected += [DELIVER, SIGNAL_ENTITY]
+        yield {"bot_id": {"$in": [DELIVER, SIGNAL_ENTITY]}, "state": State.DONE.value}
+    elif scan.tags:  # A signal on its way would start a call with these tags.
+        selected.append(SIGNAL_ENTITY)
+        if scan.with_erased:
+            yield {"bot_id": SIGNAL_ENTITY, "state": State.DONE.value}
+    yield {"bot_id": {"$regex": OWN_TASKS.pattern, "$nin": selected}, "state": {"$ne": State.FAILED.value}}
 
 
 def _containing(pattern: str, scan: TaskScan) -> list[dict[str, Any]]:

@@ -14,6 +14,7 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import TOLERANT
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.telemetry.task_runs import TaskCount, TaskCounts
+from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY
 from outbox_core.operations.tasks.store.search import Claimed, read_claimed
 from outbox_core.tasks.states import TaskState, task_state
 from outbox_core.tasks.store.matches import MongoMatches
@@ -27,6 +28,9 @@ _INDEXED_STATES = (State.PENDING, State.FAILED, State.BLOCKED, State.PAUSED)
 """The states in the index `tasks_by_name`. It omits running tasks, which halves the writes to it."""
 
 _INDEXES = {"tasks_by_name": TASK, "bots_by_name": {"$in": [LAUNCH, PROJECTION]}}
+_SIGNALS = [DELIVER, SIGNAL_ENTITY]
+"""A signal that waits in a line or for room is not counted, because it waits for its task and not for a worker."""
+
 _Part = tuple[State, str]
 
 PAGES_PER_BUDGET = 160
@@ -83,7 +87,9 @@ class TaskCounter:
                 names = {"$gt": last, **among}
             else:
                 complete = False
-        return TaskCounts(self._now, counts + self._count_again(skipped), complete)
+        counts += self._count_again(skipped)
+        counts = [one for one in counts if one.name not in _SIGNALS or one.state != TaskState.SUSPENDED]
+        return TaskCounts(self._now, counts, complete)
 
     def _count_claimed(self, claimed: Claimed, subscribed: frozenset[str]) -> list[TaskCount]:
         counted: Counter[tuple[str, str, str, str]] = Counter()
@@ -113,6 +119,8 @@ class TaskCounter:
     def _count(self, part: _Part, names: dict[str, Any], limit: int) -> list[TaskCount]:
         state, index = part
         query: dict[str, Any] = {"state": state.value, "kind": _INDEXES[index], "bot_id": names}
+        if state is State.BLOCKED:
+            query["bot_id"] = {**names, "$nin": _SIGNALS}
         if self._tenant_id is not None:
             query["tenant_id"] = self._tenant_id
         pipeline: list[dict[str, Any]] = [{"$match": query}, {"$sort": {"bot_id": 1}}, {"$limit": limit}]

@@ -25,6 +25,7 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, COUNT_S, STATE_INDEX
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.workers import WORKERS, decode_workers
+from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY
 from outbox_core.engine.workflows.versions import VERSION
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.parameters import KnownParameters
@@ -37,7 +38,7 @@ from outbox_core.tasks.scan import (
     ScanExtent,
     TaskPosition,
 )
-from outbox_core.tasks.states import MAX_CLAIMED, started_ids
+from outbox_core.tasks.states import MAX_CLAIMED, TaskState, started_ids
 from outbox_core.tasks.store.effects.reading import FINISHED_AT
 from outbox_core.tasks.store.matches import MongoMatches
 from outbox_core.tasks.store.scan_codec import (
@@ -161,6 +162,19 @@ class MongoSearch:
                 found = effects.find(scan_filter(part), ["updated_at"], hint=scan_index(part))
                 positions += (TaskPosition.of(StoredEffect(document)) for document in found)
         return sorted(positions, reverse=not scan.oldest_first)
+
+    def blocked_ids(self, scan: TaskScan, limit: int) -> tuple[str, ...] | None:
+        """Return the blocked tasks other than signals, or None if they are `limit` or more, or would not help the scan.
+
+        Waiting signals share the index of a scan, which would have to read each of them to leave it out.
+        """
+        selects_own = scan.name is not None or scan.with_own or scan.with_outputs
+        if selects_own or TaskState.WAITING not in scan.states or scan_index(scan) != "tasks":
+            return None
+        query = {"state": State.BLOCKED.value, "kind": TASK, "bot_id": {"$nin": [DELIVER, SIGNAL_ENTITY]}}
+        with translated():
+            ids = ids_of(self._database[EFFECTS].find(query, ["_id"], hint="tasks_by_name", limit=limit))
+        return tuple(ids) if len(ids) < limit else None
 
     def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
         """Return the first tasks that match."""
