@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 _FIELDS = ["bot_id", "message", "position", "created_at", "error_class", AWAITS_RELAY, WAITING_SIGNAL]
 _IN_ORDER = [("position", 1), ("_id", 1)]
-_BATCH = 250
 UNREAD_BY = "unread_by"
 """The field of a refused signal's call with the task that did not read it. That task's erasure includes the call."""
 
@@ -71,7 +70,7 @@ class SignalLines(EffectCollections):
         # Blocked calls are read first, so one that gets the key between the two reads is not missed.
         blocked = {**own, "state": State.BLOCKED.value}
         with translated():
-            with effects.find(blocked, _FIELDS, sort=_IN_ORDER, hint="ordered", batch_size=min(limit, _BATCH)) as rows:
+            with effects.find(blocked, _FIELDS, sort=_IN_ORDER, hint="ordered", batch_size=limit) as rows:
                 for document in rows:
                     size += add(document)
                     if len(found) >= limit or size > MAX_SIGNAL_BYTES:
@@ -182,7 +181,7 @@ def waking_holders(tenant_id: str, lines: Collection[str], pause: timedelta = ti
     """Return the write that wakes the holders of lines, but not within a `pause` after their last runs."""
     due = {"$max": [NOW, {"$add": ["$updated_at", int(pause.total_seconds() * 1000)]}]}
     holders = {"tenant_id": tenant_id, "ordering_key": {"$in": list(lines)}, "key_held": True}
-    fields = waking("$waits_for", 1, {"$ifNull": ["$queue", ""]}, due)
+    fields = waking({"$eq": ["$state", State.PENDING.value]}, 1, {"$ifNull": ["$queue", ""]}, due)
     return UpdateMany(holders, [{"$set": fields}], hint="key_held")
 
 
