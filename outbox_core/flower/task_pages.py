@@ -50,7 +50,7 @@ _ERROR_FILTERS = (
 TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "step", "version", "patch", "stopped", "row")
 _COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
 _TOP = 6
-_SIGNALS = 200
+_SIGNALS = 20
 _VERSIONS = 500
 
 

@@ -32,8 +32,7 @@ def with_signals_in_order(
     for page in pages:
         others, ids = [], []
         for one in page:
-            name, key = (one.bot_id, one.letter_id) if isinstance(one, DeadLetter) else (one.name, one.effect_id)
-            if name in {DELIVER, SIGNAL_ENTITY}:
+            if key := _signal_key(one):
                 ids.append(key)
             else:
                 others.append(one)
@@ -42,3 +41,10 @@ def with_signals_in_order(
         yield others
     for keys in pages_of(sorted(positions, key=lambda key: (positions[key], key)), size):
         yield [as_listed(call) for call in read(keys) if call.state == State.FAILED]
+
+
+def _signal_key(failure: DeadLetter | StoredEffect) -> str:
+    """Return the effect id of a signal's call, or "" for any other failure."""
+    if isinstance(failure, DeadLetter):
+        return failure.letter_id if failure.bot_id in {DELIVER, SIGNAL_ENTITY} else ""
+    return failure.effect_id if failure.name in {DELIVER, SIGNAL_ENTITY} else ""

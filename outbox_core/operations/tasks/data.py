@@ -27,7 +27,6 @@ from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.tasks.reading import first_tasks
 from outbox_core.operations.tasks.store.moving import MongoTenantTasks
 from outbox_core.operations.tasks.store.search import MongoSearch
-from outbox_core.operations.tasks.store.signals import SignalErasure
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import STORED_STATES, TaskState
 
@@ -135,7 +134,8 @@ class DataChanger:
 
     def _erase_signals(self, tenant: Tenant, tasks: Sequence[StoredEffect]) -> dict[str, str]:
         """Erase the unread signals outside these tasks' documents, and return why some tasks must wait."""
-        erased, refused = tenant.part(SignalErasure).erase_signals([one for one in tasks if not is_built_in(one.name)])
+        tasks = [task for task in tasks if not is_built_in(task.name)]
+        erased, refused = tenant.part(MongoTenantTasks).erase_signals(tasks)
         self.erased_signals.update(erased)
         return refused
 

@@ -14,6 +14,7 @@ from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.store.queues_codec import one_queue
 from outbox_core.operations.tasks.store.erasing import ErasingTasks
 from outbox_core.operations.tasks.store.retention import ChordBodies, ExpiringTasks
+from outbox_core.operations.tasks.store.signals import ErasingSignals
 from outbox_core.tasks.store.ended import DONE
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored import StoredEffect
 
 
-class MongoTenantTasks(ErasingTasks, ExpiringTasks, ChordBodies):
+class MongoTenantTasks(ErasingTasks, ErasingSignals, ExpiringTasks, ChordBodies):
     """`rows` are tasks as they were read earlier. Every call can be repeated, and may raise TransientError."""
 
     def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:

@@ -31,8 +31,8 @@ _PASSED_ON = "the signals that it has left wait for the entity's next call; let 
 _MOVING = "a worker is moving its signals; repeat the command"
 
 
-class SignalErasure(TaskCollections):
-    """Finds and erases the waiting and failed calls of signals. The done ones are erased with all own tasks."""
+class ErasingSignals(TaskCollections):
+    """The method that erases the waiting and failed calls of signals. The done ones are erased with all own tasks."""
 
     def __init__(self, tenant: Tenant) -> None:
         super().__init__(tenant)
