@@ -4,6 +4,7 @@ import pytest
 
 from outbox_core import InvalidInputError
 from outbox_core.operations.tasks.signals import Signaller
+from tests.tasks.signals.windows import limit_window
 from tests.workflows.releases import OPERATOR, Service
 
 pytestmark = pytest.mark.promise("T17")
@@ -70,13 +71,11 @@ def test_a_given_id_identifies_the_signal(service):
     assert signalled(service) == ["one yes", "three yes"]
 
 
-def test_a_task_that_refuses_the_signal_does_not_stop_the_others(service, monkeypatch):
+def test_a_task_whose_window_is_full_takes_the_signal_too(service, monkeypatch):
     service.outbox.signal("one", "unrelated")
-    monkeypatch.setattr("outbox_core.tasks.signals.delivering.MAX_SIGNALS", 1)
+    limit_window(monkeypatch, 1)
     report = send(service)
-    assert (report.settled, report.failed, signalled(service)) == (2, 1, ["three yes", "two yes"])
-    assert "takes at most" in report.failures[service.row.effect_id]
-    assert service.outbox.task("one").explanation.asked == ()
+    assert (report.settled, report.failed, signalled(service)) == (3, 0, ["one yes", "three yes", "two yes"])
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
