@@ -166,7 +166,7 @@ UNBLOCK = Edge(name="unblock", sources=_BLOCKED, target=State.PENDING, fence=Fen
 UNSTAGE = Edge(name="unstage", sources=_BLOCKED, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.AT_LEAST_NOW, promise="T27")  # noqa: E501
 RELAY_STAGED = Edge(name="relay_staged", sources=_BLOCKED + _PENDING, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, promise="T27")  # noqa: E501
 MOVE_SIGNAL = Edge(name="move_signal", sources=_BLOCKED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, promise="T13")  # noqa: E501
-REFUSE_SIGNAL = Edge(name="refuse_signal", sources=_BLOCKED, target=State.FAILED, fence=Fence.NONE, promise="T13")
+REFUSE_SIGNAL = Edge(name="refuse_signal", sources=_BLOCKED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="T13")  # noqa: E501
 BLOCK = Edge(name="block", sources=_CLAIMED, target=State.BLOCKED, not_before=NotBefore.DUE_AT, promise="F04")
 REROUTE = Edge(name="reroute", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DUE_AT, promise="F04")
 QUARANTINE = Edge(name="quarantine", sources=UNFINISHED, guard=Guard.RESTORED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="O10")  # noqa: E501
