@@ -31,7 +31,7 @@ from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_up
 from outbox_core.engine.workflows.signal_lines import Amount, WaitingSignal, delivery_prefix, read_delivery
 from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, Signal, plain_message
 from outbox_core.engine.workflows.store.inbox_codec import MOVED, waking
-from outbox_core.errors import CallEndedError, InvalidInputError
+from outbox_core.errors import CallEndedError, InvalidInputError, InvariantError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -108,11 +108,11 @@ class SignalLines(EffectCollections):
     def wake_holders(self, lines: Collection[str], tenant_id: str = "") -> None:
         """Make the holders of these lines look at them again. One that is running does so after its run."""
         with translated():
-            self._effects.bulk_write([waking_holders(tenant_id or self._tenant, lines)])
+            self._effects.bulk_write([waking_holders(self._own(tenant_id or self._tenant), lines)])
 
     def line_start(self, line: str, tenant_id: str) -> int | None:
         """Return the first position in a line, or None if the line is empty."""
-        own = {"tenant_id": tenant_id, "ordering_key": line}
+        own = {"tenant_id": self._own(tenant_id), "ordering_key": line}
         blocked = {**own, "state": State.BLOCKED.value}
         found = [
             *self._find(EFFECTS, blocked, ["position"], latest=True, hint="ordered", sort=_IN_ORDER, limit=1),
@@ -155,6 +155,11 @@ class SignalLines(EffectCollections):
         update = [{"$set": {**tally_fields(amount), **fields, "at": NOW}}]
         with translated():
             self._database["ordering_keys"].update_one({**self._counter(line), **terms}, update, hint=BY_ID)
+
+    def _own(self, tenant_id: str) -> str:
+        if tenant_id not in {self._tenant, *self._others}:
+            raise InvariantError(f"this store does not cover the tenant {tenant_id}")
+        return tenant_id
 
     def _counter(self, line: str) -> dict[str, Any]:
         return {"_id": join_key(self._tenant, line), "tenant_id": self._tenant}

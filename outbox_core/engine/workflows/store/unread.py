@@ -80,13 +80,14 @@ class UnreadSignals(SignalLines, UniqueKeys):
     def remove_signals(self, task: StoredEffect, positions: Sequence[int]) -> None:
         """Remove signals that have left an ended task, so that it does not read them if it is run again."""
         update = {"$unset": {f"signals.{at}": "" for at in positions}, "$set": {MOVES_SIGNALS: True}}
-        self._update({"_id": task.effect_id, "tenant_id": task.tenant_id}, update)
+        self._update({"_id": task.effect_id, "tenant_id": self._tenants}, update)
 
     def release_lines(self, task: StoredEffect, workflow: Workflow) -> None:
         """Wake the holders that wait for an ended task. They find a cancelled one only through its unique key."""
+        tenant_id = self._own(task.tenant_id)
         if task.unique_key and task.was_cancelled:
             self._renew_key(task.document, None)
-        self.wake_holders(workflow.waiting_lines, task.tenant_id)
+        self.wake_holders(workflow.waiting_lines, tenant_id)
 
 
 def leave_signals(effects: MongoEffectStore, effect_ids: Sequence[str]) -> None:
