@@ -16,7 +16,7 @@ from outbox_core.engine.mongo.client import connect
 from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import TransientError
 from outbox_core.schema.steps import MongoSchema
-from outbox_core.tasks.signals.delivering import send_signal, undelivered_signals
+from outbox_core.tasks.signals.delivering import Sending
 from tests.events.staging import append, log_of, publish, relay_all, stage
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.upgrading import in_background
@@ -63,7 +63,7 @@ def test_an_event_follows_one_whose_transaction_has_committed(replica_set, harne
 @pytest.mark.parametrize("tenant_id", ["acme", None])
 def test_a_signal_finds_a_task_that_has_been_stored(replica_set, harness, tenant_id):
     def send():
-        send_signal(harness.store, harness.runtime(), tenant_id, "first", Signal("one", "approved", "1"))
+        Sending(harness.store, harness.runtime(), Signal("one", "approved", "1")).to_task(tenant_id, "first")
 
     with replica_set.unreplicated():
         enqueue(harness, CALL)
@@ -78,16 +78,17 @@ def test_a_signal_follows_one_whose_transaction_has_committed(replica_set, harne
     with replica_set.unreplicated():
         with harness.database.client.start_session() as session:
             session.start_transaction(write_concern=WriteConcern("majority"))
-            send_signal(harness.store, harness.runtime(), "acme", "first", Signal("one", "approved", "1"), session)
+            Sending(harness.store, harness.runtime(), Signal("one", "approved", "1"), session).to_task("acme", "first")
             with in_background(session.commit_transaction) as committed:
                 try:
                     wait_until(lambda: len(harness.raw("trigger_effects")) == 2)
-                    send_signal(harness.store, harness.runtime(), "acme", "first", Signal("two", "approved", "2"))
+                    Sending(harness.store, harness.runtime(), Signal("two", "approved", "2")).to_task("acme", "first")
                 finally:
                     replica_set.replicate()
         committed.result()
     replica_set.await_all_healthy()
-    assert (harness.acme.effects.recipient("first").signals, undelivered_signals(harness.acme, "first")) == (0, 2)
+    recipient = harness.acme.effects.recipient("first")
+    assert (recipient.signals, harness.acme.effects.count_waiting(recipient.line).signals) == (0, 2)
 
 
 def test_a_unique_call_is_not_merged_ahead_of_one_whose_transaction_has_committed(replica_set, harness):

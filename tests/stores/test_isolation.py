@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -31,13 +32,18 @@ from outbox_core.engine.workflows.chord_writes import ChordEnded, ChordStarted
 from outbox_core.engine.workflows.chords import CHECK, check_call
 from outbox_core.engine.workflows.paths import PathChange
 from outbox_core.engine.workflows.places import Place
+from outbox_core.engine.workflows.signal_lines import WaitingSignal, delivery_prefix
 from outbox_core.engine.workflows.stand_ins import KEPT_AS
 from outbox_core.engine.workflows.steps import SentRecord, Signal, StepKind, StoredStep, Undo
+from outbox_core.engine.workflows.store.inbox_mongo import Entity
+from outbox_core.engine.workflows.store.steps_codec import signal_receipt_key
 from outbox_core.errors import (
     BoardNotFoundError,
+    CallEndedError,
     CardNotFoundError,
     ClaimLostError,
     ConsumerNotFoundError,
+    ContentionError,
     EffectNotFoundError,
     InvalidInputError,
     InvariantError,
@@ -114,6 +120,8 @@ COLLECTIONS = (
     "run_audit",
     "pauses",
     "chords",
+    "ordering_keys",
+    "unique_keys",
 )
 
 
@@ -126,7 +134,7 @@ class Victim:
         for key in ("held", "free"):
             store.effects.unblock()
             call = {"bot_id": "bot", "message": "{}", "queue": "ordered", "key": OrderingKey(key)}
-            store.effects.enqueue([NewTask(tenant_id="other", task_id=key, **call)])
+            store.effects.enqueue([NewTask(tenant_id="other", task_id=key, waiting_signal=_SIGNAL, **call)])
         started = ChordStarted("theirs", "{}", ["member"])
         store.effects.enqueue(
             [NewTask(tenant_id="other", task_id="c", bot_id=CHECK, message="{}", chord_write=started)]
@@ -191,6 +199,18 @@ class Victim:
         harness.store.part(MongoResults).put("celery-task-meta-task", "progress", None, "other|claim")
         harness.put_raw("activity", {"_id": "minute", "minute": now, "failures": [[now, _FAILED]]})
 
+    def add_signals(self) -> None:
+        """Store an entity, a cancelled call with an unread signal, a signal that was left, and a receipt."""
+        effects = self.harness.other.effects
+        effects.enqueue([replace(_TASK, task_id=delivery_prefix("t", "left"))])
+        entity = {"tenant_id": "other", "bot_id": "task", "message": "{}", "due": timedelta(days=1), "signal": _SIGNAL}
+        for task_id, key in (("entity", "e"), ("ended", "f")):
+            call = NewTask(task_id=task_id, unique=Unique(key=key, until_finished=True), **entity)
+            _in_transaction(self.harness.other, partial(effects.enqueue, [call]))
+        ended = {"state": "done", "outcome": "revoked", "done_at": self.harness.now(), "waiting_lines": list(_LINES)}
+        self.harness.change("trigger_effects", "other|#task|ended", **ended)
+        self.harness.store.part(MongoResults).put(signal_receipt_key("other|#task|t", "read"), "go", None)
+
 
 def _in_transaction(store: Tenant, call: Callable[[Any], object]) -> object:
     with store.transactions.begin() as transaction:
@@ -240,6 +260,26 @@ _STEP = StoredStep(name="step", kind=StepKind.RUN, at=EPOCH, value="1")
 _HELD = "other|e2|sub"
 _FAILED = "other|e3|sub"
 _DEAD = "other|#event|other|e9"
+_LINES = ("held", "free")
+_SIGNAL = Signal("id", "go", "1", call="[]")
+_ENDED = CallEndedError("the task has ended")
+
+
+def _waiting_in(line):
+    return WaitingSignal(f"other|#task|{line}", _SIGNAL, counted_bytes=1)
+
+
+def _others_ended(victim):
+    return victim.effects(event_id="ended")[0]
+
+
+def _others_recipient(victim):
+    return victim.harness.other.effects.recipient("entity")
+
+
+def _refuses_ended(method, victim, *more):
+    ((task, workflow),) = victim.harness.other.effects.ended_inboxes(["other|#task|ended"])
+    return _raises(InvariantError, lambda: method(task, workflow, *more))
 
 
 def _take_others_key(acme: Tenant, victim: Victim) -> object:
@@ -397,21 +437,50 @@ ATTACKS: dict[str, Attack] = {
         [None, None],
     ),
     "effects.deliver": (
-        lambda acme, v: acme.effects.deliver(v.harness.other.effects.recipient("t"), Signal("id", "go", "1")),
+        lambda acme, v: acme.effects.deliver(v.harness.other.effects.recipient("t"), [Signal("id", "go", "1")]),
         False,
     ),
+    "effects.entity": (lambda acme, _: [acme.effects.entity(key) for key in "ef"], [Entity()] * 2),
+    "effects.await_majority": (
+        lambda acme, v: _raises(ContentionError, lambda: acme.effects.await_majority(_others_recipient(v))),
+        True,
+    ),
+    "effects.signal_receipts": (lambda acme, _: acme.effects.signal_receipts("t", ["read"]), {}),
+    "effects.note_waiting_line": (lambda acme, _: acme.effects.note_waiting_line("t", "held"), None),
+    "effects.waiting_signals": (
+        lambda acme, _: [acme.effects.waiting_signals(line, 10) for line in _LINES],
+        [([], False)] * 2,
+    ),
+    "effects.finish_signals": (
+        lambda acme, _: [
+            acme.effects.finish_signals(line, [_waiting_in(line)], error) for line in _LINES for error in (None, _ENDED)
+        ],
+        [None] * 4,
+    ),
+    "effects.wake_holders": (lambda acme, _: acme.effects.wake_holders(_LINES), None),
+    "effects.line_start": (lambda acme, _: [acme.effects.line_start(line, "acme") for line in _LINES], [None] * 2),
+    "effects.waiting_amount": (
+        lambda acme, _: [acme.effects.waiting_amount("free", is_doubted=doubts) for doubts in (False, True)],
+        [(0, 0)] * 2,
+    ),
+    "effects.count_waiting": (lambda acme, _: list(map(acme.effects.count_waiting, _LINES)), [(0, 0)] * 2),
+    "effects.left_signal": (lambda acme, _: acme.effects.left_signal("t", "left"), ""),
+    "effects.close_for_outcome": (lambda acme, v: acme.effects.close_for_outcome(v.claim, ()), []),
+    "effects.calls_for_unread": (lambda acme, v: _refuses_ended(acme.effects.calls_for_unread, v, ()), True),
+    "effects.remove_signals": (
+        lambda acme, v: acme.effects.remove_signals(_others_ended(v), [0]),
+        None,
+    ),
+    "effects.release_lines": (lambda acme, v: _refuses_ended(acme.effects.release_lines, v), True),
     "effects.close_inbox": (lambda acme, v: acme.effects.close_inbox(v.claim, 0, _STEP, 0, PathChange()), False),
-    "effects.keep_inbox_open": (
-        lambda acme, v: acme.effects.keep_inbox_open(v.harness.other.effects.recipient("t")),
-        False,
-    ),
+    "effects.keep_inbox_open": (lambda acme, _: acme.effects.keep_inbox_open("t"), False),
     "effects.give_back_signals": (
         lambda acme, _: acme.effects.give_back_signals(None, "t", {0: Signal("id", "go", "1")}),
         None,
     ),
     "effects.caller": (lambda acme, _: acme.effects.caller("t"), None),
     "effects.end_call": (lambda acme, v: acme.effects.end_call(v.harness.other.effects.caller("t"), 0, _STEP), False),
-    "effects.unread_signals": (lambda acme, _: acme.effects.unread_signals(["other|#task|t"]), {}),
+    "effects.ended_inboxes": (lambda acme, v: acme.effects.ended_inboxes([_others_ended(v).effect_id]), []),
     "effects.revocation_times": (lambda acme, _: acme.effects.revocation_times(["other|#task|t"]), {}),
     "effects.revoked_early": (lambda acme, _: acme.effects.revoked_early(["other|#task|t"]), set()),
     "effects.is_uncommitted": (lambda acme, _: acme.effects.is_uncommitted(["t"]), False),
@@ -436,7 +505,6 @@ ATTACKS: dict[str, Attack] = {
     "effects.place_relayed": (lambda acme, _: acme.effects.place_relayed("held", "other|#task|t", EPOCH), None),
     "effects.overtaking_call": (lambda acme, _: acme.effects.overtaking_call("other|#task|t", "k"), None),
     "effects.take_key": (lambda acme, v: _raises(ClaimLostError, lambda: _take_others_key(acme, v)), True),
-    "effects.count_in_key": (lambda acme, _: acme.effects.count_in_key("k"), 0),
     "effects.cancel_matches": (
         lambda acme, v: _in_transaction(
             acme,
@@ -892,6 +960,7 @@ def test_every_store_method_has_an_isolation_case() -> None:
 def test_a_tenants_store_neither_returns_nor_changes_another_tenants_data(harness: Harness, call: str) -> None:
     victim = Victim(harness)
     victim.add_ended_tasks()
+    victim.add_signals()
     harness.other.effects.enqueue([_TASK])
     harness.other.part(MongoStagedEvents).add([_STAGED_EVENT])
     _in_transaction(harness.other, lambda t: harness.other.effects.enqueue([_STAGED_CALL], t))

@@ -101,9 +101,8 @@ def test_steps_and_signals_examine_only_their_own_effects(mongo_harness):
         effects.record_step(
             held, 0, StoredStep(name="step", kind=StepKind.RUN, at=held.effects[0].created_at, value="1")
         )
-        assert effects.deliver(effects.recipient("flow"), Signal("id", "go", "1"))
-        assert effects.count_in_key("a") == 2
-    assert [op["docsExamined"] for op in found] == [1, 1, 1, 0, 1]
+        assert effects.deliver(effects.recipient("flow"), [Signal("id", "go", "1")])
+    assert [op["docsExamined"] for op in found] == [1, 1, 1]
     assert max(op["keysExamined"] for op in found) <= 3
 
 

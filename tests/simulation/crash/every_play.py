@@ -9,6 +9,7 @@ from tests.simulation.crash.flow_plays import OF_FLOW
 from tests.simulation.crash.letter_plays import OF_LETTERS
 from tests.simulation.crash.lifecycle_plays import OF_LIFECYCLE
 from tests.simulation.crash.limit_plays import OF_LIMITS
+from tests.simulation.crash.line_plays import OF_LINES
 from tests.simulation.crash.match_plays import OF_MATCHES
 from tests.simulation.crash.named_plays import OF_NAMED
 from tests.simulation.crash.page_plays import OF_PAGES
@@ -44,4 +45,5 @@ PLAYS = (
     *OF_LIMITS,
     *OF_PAGES,
     *OF_WAITS,
+    *OF_LINES,
 )

@@ -62,7 +62,6 @@ READS = frozenset(
         "effects.chord",
         "maintenance.revoked",
         "effects.recipient",
-        "effects.count_in_key",
         "effects.caller",
         "effects.chord_head",
         "effects.newer_call",
@@ -70,7 +69,9 @@ READS = frozenset(
         "effects.unique_task",
         "effects.relatives",
         "effects.chunks",
-        "effects.unread_signals",
+        *("effects.entity", "effects.await_majority", "effects.signal_receipts", "effects.ended_inboxes"),
+        *("effects.waiting_signals", "effects.line_start", "effects.count_waiting", "effects.left_signal"),
+        "effects.calls_for_unread",
         "maintenance.estimated_now",
         "maintenance.revoked_within",
         "maintenance.past_deadline",
@@ -291,6 +292,10 @@ def _renamed(document: dict[str, Any], tenant: str) -> dict[str, Any]:
         renamed[name] = document[name].replace(_TEMPLATE, tenant)
     if "chunks" in document:  # So does the id of a page.
         renamed["chunks"] = [chunk_id.replace(_TEMPLATE, tenant) for chunk_id in document["chunks"]]
+    for position, signal in document.get("signals", {}).items():
+        if "call" in signal:
+            call = signal["call"].replace(_TEMPLATE, tenant)
+            renamed["signals"] = {**renamed["signals"], position: {**signal, "call": call}}
     for position, step in document.get("steps", {}).items():
         if "pages" in step:
             pages = [[page_id.replace(_TEMPLATE, tenant), *ends] for page_id, *ends in step["pages"]]

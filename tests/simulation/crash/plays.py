@@ -117,6 +117,8 @@ class Play:
     """Runs in each round of recovery, for work outside the default queue."""
     deletes_events: bool = False
     """The oracle reports every deleted event as lost, so `check` judges such a play instead."""
+    keeps_timers: bool = False
+    """Whether recovery leaves the long waits of pending rows alone, so that a lost wake-up shows."""
     sent_again: bool = False
     must_be_sent: bool = False
     promises: tuple[str, ...] = ()

@@ -104,11 +104,14 @@ class Scene:
         call()
         self.acknowledged |= ids
 
-    def lapse(self) -> None:
+    def lapse(self, *, leases: bool = True) -> None:
         """Let all that this tenant waits for be over: leases, backoffs, the grace of a missing number."""
         over = self.harness.now() - timedelta(seconds=1)
         for row in self.raw("trigger_effects"):
-            if row.get("state") in LIVE and row.get("not_before") is not None and row["not_before"] > over:
+            if row.get("state") not in LIVE or row.get("not_before") is None or row["not_before"] <= over:
+                continue
+            is_long = self.play.keeps_timers and row["not_before"] > over + PASSED
+            if leases if row["state"] == "claimed" else not is_long:
                 self.harness.change("trigger_effects", row["_id"], not_before=over)
         for cursor in self.raw("trigger_cursors"):
             if cursor.get("marks") or cursor.get("poison"):

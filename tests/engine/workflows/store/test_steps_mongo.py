@@ -9,6 +9,7 @@ from outbox_core import InvalidInputError
 from outbox_core.engine.model.effect import MALFORMED_ROW
 from outbox_core.engine.settle.held import HeldJobs
 from outbox_core.engine.workflows.steps import Signal
+from outbox_core.engine.workflows.store.inbox_codec import summary_fields
 from tests.harness.faults import Death
 from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
@@ -93,7 +94,7 @@ def test_a_signal_is_not_written_over_one_that_arrived_after_the_read(flows):
     result = flows._task("flow", lambda self: self.step.wait_for("item")).delay()
     read = effects.recipient(result.id)
     outbox.signal(result.id, "item", "first")
-    assert not effects.deliver(read, Signal("other", "item", '"second"'))
+    assert not effects.deliver(read, [Signal("other", "item", '"second"')])
     flows.work()
     assert flows.result(result) == "first"
 
@@ -109,8 +110,8 @@ def test_a_sender_reads_as_much_however_many_signals_and_steps_the_task_has(flow
             outbox.signal(result.id, "unread", "é")
         flows.work()
         found = effects.recipient(result.id)
-        assert (found.position, found.signals, found.size) == (2 * total, total, total * len('"é"'.encode()))
-        sizes.add(len(bson.encode(effects._read_inbox(effects._task(result.id), "", None))))
+        assert (found.received, found.signals, found.size) == (2 * total, total, total * len('"é"'.encode()))
+        sizes.add(len(bson.encode(effects._effects.find_one(effects._task(result.id), summary_fields("id")))))
     assert len(sizes) == 1
 
 

@@ -5,7 +5,7 @@ from contextvars import Context
 import pytest
 
 from outbox_core.common.ids import task_key
-from outbox_core.engine.workflows.store.unread import log_unread
+from outbox_core.engine.workflows.store.unread import leave_signals
 
 pytestmark = pytest.mark.promise("T18")
 
@@ -20,7 +20,7 @@ def test_each_of_two_tenants_tasks_with_one_id_gets_its_warning(flows, caplog):
         outbox.signal("shared", "go", tenant=tenant)
         flows.work(tenant)
     caplog.clear()
-    log_unread(outbox.store.group(tenants).effects, [task_key(tenant, "shared") for tenant in tenants])
+    leave_signals(outbox.store.group(tenants).effects, [task_key(tenant, "shared") for tenant in tenants])
     assert sorted(caplog.messages) == [
         f"task shared has ended without reading 1 of its signals: 'for-{tenant}'" for tenant in tenants
     ]
