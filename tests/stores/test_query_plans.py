@@ -103,7 +103,9 @@ def test_steps_and_signals_examine_only_their_own_effects(mongo_harness):
         )
         assert effects.deliver(effects.recipient("flow"), [Signal("id", "go", "1")])
     assert [op["docsExamined"] for op in found] == [1, 1, 1]
-    assert max(op["keysExamined"] for op in found) <= 3
+    step, read, write = (op["keysExamined"] for op in found)
+    assert max(step, write) <= 3
+    assert read <= 5  # It also looks for a blocked call and a holder in each of two lines.
 
 
 def test_due_candidates_come_in_order_from_the_live_index_without_a_sort(mongo_harness: MongoHarness) -> None:

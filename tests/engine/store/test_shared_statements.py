@@ -48,7 +48,7 @@ def test_an_effect_that_has_changed_since_its_insert_is_left_to_another_claim(ha
     if change == "revoked":
         effects.revoke(["a"])
     elif change == "signalled":
-        assert effects.deliver(effects.recipient("a"), Signal("id", "go", "1"))
+        assert effects.deliver(effects.recipient("a"), [Signal("id", "go", "1")])
     else:
         fields = {"queue": "mail"} if change == "moved" else {"message": "{}", "merged_calls": 1}
         harness.change(EFFECTS, documents[0]["_id"], **fields)

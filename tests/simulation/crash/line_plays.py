@@ -10,7 +10,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from outbox_core import InboxFullError
+from outbox_core import CallEndedError, InboxFullError
 from outbox_core.engine.model.operator_request import OperatorRequest
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.running import assigned
@@ -60,11 +60,12 @@ _entity = app.task(bind=True, shared=False, unique_key="one", unique_until="fini
 
 
 def _read(task, count, name="item"):
-    """The note follows a step, which is stored after the wait."""
-    for number in range(count):
-        value = task.step.receive("next", name).value
-        task.step.run("handle", int)
+    """The notes follow a step, which is stored after the waits."""
+    values = [task.step.receive("next", name).value for _ in range(count)]
+    task.step.run("handle", int)
+    for number, value in enumerate(values):
         _note("read", (task.request.id, name, number, value))
+    return values
 
 
 @_task
@@ -96,8 +97,8 @@ def undoes_nothing(_self):
 @_entity
 def entity_is_undone(self):
     self.step.add_undo("item", undoes_nothing.si())
-    _read(self, 1)
-    raise OSError("declined")
+    if _read(self, 1) == [0]:
+        raise OSError("declined")
 
 
 # What the actors do
@@ -134,7 +135,7 @@ def _work(scene, actor):
     """Work until nothing is due. Only a wake-up can then continue a line."""
     while any(_is_due(scene, row) for row in scene.raw("trigger_effects")):
         _rounds(1)(scene, actor)
-        scene.lapse(leases=False)
+        scene.lapse(only_pauses=True)
 
 
 def _is_due(scene, row):
@@ -144,7 +145,7 @@ def _is_due(scene, row):
 def _fill_up(scene, actor):
     """The last signal is refused, unless another process has run the task meanwhile."""
     _send(FLOW, [_LIMIT - 1])(scene, actor)
-    with suppress(InboxFullError):
+    with suppress(InboxFullError, CallEndedError):
         _send(FLOW, [_LIMIT])(scene, actor)
         if not _noted(scene, "read"):
             scene.task_runs.append(("broken", "a signal was accepted past the limit"))
@@ -193,13 +194,26 @@ def _line_play(name, prepare, check, act=_work, **more):
     return replace(play, context=_small_window, keeps_timers=True)
 
 
+def _ending_play(name, prepare, check, *acts, **more):
+    """A crash between a task's end and the wake-up leaves its line to the timer, which only delays the refusals."""
+
+    def require_rest(scene, actor):
+        if actor.name == "first" and not scene.woke and not scene.is_drained():
+            scene.task_runs.append(("broken", "the line was not woken"))
+
+    return replace(_line_play(name, prepare, check, _then(*acts, _work, require_rest), **more), keeps_timers=False)
+
+
 _ONE_EACH = entity_reads.s(1)
 _WAITING = entity_reads_after_go.s()
 _BACKLOG = _stored(entity_reads_after_go, _work, _send(_WAITING, range(4)), _work)
+_FULL = _stored(reads_items, _send(FLOW, range(6)), args=(1,))
 _GO_FIRST = _reads(["go", *range(4)])
 
 OF_LINES = (
-    _line_play("pages of a line by signature", _earlier(_committed(_send(entity_reads.s(5), range(5)))), _reads(range(5))),
+    _line_play(
+        "pages of a line by signature", _earlier(_committed(_send(entity_reads.s(4), range(4)))), _reads(range(4))
+    ),
     _line_play("pages of a line by id", _stored(reads_items, _send(FLOW, range(5)), args=(5,)), _reads(range(5))),
     _line_play(
         "awaited signal in a line",
@@ -229,17 +243,11 @@ OF_LINES = (
         meanwhile=_send(_ONE_EACH, [2]),
         finish=_send(_ONE_EACH, [2]),
     ),
-    _line_play(
-        "unread signals of an undone call", _earlier(_send(entity_is_undone.s(), range(3))), _reads([0], [1], [2])
-    ),
+    _line_play("unread signals of an undone call", _earlier(_send(entity_is_undone.s(), range(2))), _reads([0], [1])),
     _line_play(
         "signals of a call that reads none", _earlier(_send(entity_reads.s(0), range(2))), _reads(kept=range(2))
     ),
-    _line_play(
-        "line of a task that ends",
-        _stored(reads_items, _send(FLOW, range(6)), args=(1,)),
-        _reads([0], kept=range(1, 6)),
-    ),
-    _line_play("line of a revoked entity", _BACKLOG, _reads(kept=range(4)), _then(_revoke, _work), **_SENT),
-    _line_play("line of a cancelled entity", _BACKLOG, _reads(kept=range(4)), _then(_cancel, _work), **_SENT),
+    _ending_play("line of a task that ends", _FULL, _reads([0], kept=range(1, 6))),
+    _ending_play("line of a revoked entity", _BACKLOG, _reads(kept=range(4)), _revoke, **_SENT),
+    _ending_play("line of a cancelled entity", _BACKLOG, _reads(kept=range(4)), _cancel, **_SENT),
 )

@@ -104,14 +104,18 @@ class Scene:
         call()
         self.acknowledged |= ids
 
-    def lapse(self, *, leases: bool = True) -> None:
-        """Let all that this tenant waits for be over: leases, backoffs, the grace of a missing number."""
+    def lapse(self, *, only_pauses: bool = False) -> None:
+        """Let all that this tenant waits for be over: leases, backoffs, the grace of a missing number.
+
+        With `only_pauses`, leases and long waits go on.
+        """
         over = self.harness.now() - timedelta(seconds=1)
         for row in self.raw("trigger_effects"):
             if row.get("state") not in LIVE or row.get("not_before") is None or row["not_before"] <= over:
                 continue
-            is_long = self.play.keeps_timers and row["not_before"] > over + PASSED
-            if leases if row["state"] == "claimed" else not is_long:
+            is_claimed, is_long = row["state"] == "claimed", row["not_before"] > over + PASSED
+            stays = (is_claimed or is_long) if only_pauses else (self.play.keeps_timers and is_long and not is_claimed)
+            if not stays:
                 self.harness.change("trigger_effects", row["_id"], not_before=over)
         for cursor in self.raw("trigger_cursors"):
             if cursor.get("marks") or cursor.get("poison"):
