@@ -34,6 +34,20 @@ _IDS_PER_READ = 10_000
 _IDLE_S = 5.0
 
 
+class UsualDelay:
+    """Learns how long to wait before the first look, so that most such looks succeed and few are late."""
+
+    SHORTEST_S = 0.001
+    LONGEST_S = 0.015
+
+    def __init__(self) -> None:
+        self.seconds = self.LONGEST_S / 2
+
+    def note(self, *, is_enough: bool) -> None:
+        """Note whether a first look has succeeded. The delay is steady when about two in three do."""
+        self.seconds = min(max(self.seconds * (0.95 if is_enough else 1.1), self.SHORTEST_S), self.LONGEST_S)
+
+
 class Needs:
     """The task ids, keys and replies that one waiter reads. Its last read decides what is fetched for the next."""
 

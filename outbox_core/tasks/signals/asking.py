@@ -28,7 +28,7 @@ from outbox_core.errors import (
 )
 from outbox_core.tasks import framework
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
+from outbox_core.tasks.result_polling import Fetched, Needs, UsualDelay, poller_of
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.signals.api import Asking, SignalMethods
@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 
 _RECORDED_CHARS = 10_000
 
-_FIRST_POLL_S = 0.01
+_first_poll = UsualDelay()
+"""A busy entity replies within a few milliseconds. The threads of a process share this estimate without a lock."""
 _LONGEST_POLL_S = 0.5
 _POLLS_PER_AGE = 4
 
@@ -144,6 +145,7 @@ class _Question:
         self._began_at = real_monotonic()
         self._has_failed = False
         self._needs = Needs()
+        self._looks = 0
 
     def __enter__(self) -> Self:
         return self
@@ -240,7 +242,9 @@ class _Question:
     def look(self) -> Future[str]:
         """Ask for the next read, which gives the stored reply, or "" if that may still come."""
         age_s = real_monotonic() - self._began_at
-        pause_s = min(max(_FIRST_POLL_S, age_s / _POLLS_PER_AGE), _LONGEST_POLL_S, self._timeout_s - age_s)
+        pause_s = age_s / _POLLS_PER_AGE if self._looks else _first_poll.seconds
+        pause_s = min(max(pause_s, UsualDelay.SHORTEST_S), _LONGEST_POLL_S, self._timeout_s - age_s)
+        self._looks += 1
         return poller_of(self._outbox).submit(self._needs, self._read, pause_s)
 
     def _read(self, fetched: Fetched) -> str:
@@ -250,6 +254,8 @@ class _Question:
             return ""
         answer = fetched.answers([self._key])[self._key]
         self._has_failed = answer.has_failed
+        if self._looks == 1:
+            _first_poll.note(is_enough=bool(answer.reply))
         if answer.reply or not answer.has_ended:
             return answer.reply
         ended = self._outbox.tenant(self._tenant or "").effects.recipient(self._task_id, signal_id=self._signal_id)

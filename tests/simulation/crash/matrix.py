@@ -63,6 +63,7 @@ READS = frozenset(
         "maintenance.revoked",
         "effects.recipient",
         "effects.caller",
+        "effects.arrivals",
         "effects.chord_head",
         "effects.newer_call",
         "effects.overtaking_call",
