@@ -69,7 +69,7 @@ def test_a_doubted_tally_is_corrected_but_not_again_at_once(harness, effects):
 @pytest.mark.parametrize("wake", [lambda effects: effects.wake_holders([LINE]), lambda effects: effects.unblock()])
 def test_a_sleeping_holder_is_woken_by_its_task_and_by_a_new_signal(harness, effects, wake):
     holder = effects.waiting_signals(LINE, 1)[0][0].effect_id
-    harness.change("trigger_effects", holder, waits_for="sleep:room", not_before=harness.now() + DAY)
+    harness.change("trigger_effects", holder, not_before=harness.now() + DAY)
     join(effects, "e")
     wake(effects)
     assert harness.row(holder)["not_before"] <= harness.now() + timedelta(seconds=1)
