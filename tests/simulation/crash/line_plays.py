@@ -40,6 +40,7 @@ from tests.simulation.crash.step_plays import (
 
 _WINDOW = 2
 _LIMIT = 6
+_MAX_ROUNDS = 30
 _DAY = timedelta(days=1)
 
 
@@ -133,9 +134,12 @@ def _earlier(*acts):
 
 def _work(scene, actor):
     """Work until nothing is due. Only a wake-up can then continue a line."""
-    while any(_is_due(scene, row) for row in scene.raw("trigger_effects")):
+    for _ in range(_MAX_ROUNDS):
+        if not any(_is_due(scene, row) for row in scene.raw("trigger_effects")):
+            return
         _rounds(1)(scene, actor)
         scene.lapse(only_pauses=True)
+    raise AssertionError("the work does not end")
 
 
 def _is_due(scene, row):
@@ -207,7 +211,7 @@ def _ending_play(name, prepare, check, *acts, **more):
 _ONE_EACH = entity_reads.s(1)
 _WAITING = entity_reads_after_go.s()
 _BACKLOG = _stored(entity_reads_after_go, _work, _send(_WAITING, range(4)), _work)
-_FULL = _stored(reads_items, _send(FLOW, range(6)), args=(1,))
+_FULL = _stored(reads_after_go, _send(FLOW, range(5)), _work, _send(FLOW, ["go"], "go"), args=(0,))
 _GO_FIRST = _reads(["go", *range(4)])
 
 OF_LINES = (
@@ -215,6 +219,13 @@ OF_LINES = (
         "pages of a line by signature", _earlier(_committed(_send(entity_reads.s(4), range(4)))), _reads(range(4))
     ),
     _line_play("pages of a line by id", _stored(reads_items, _send(FLOW, range(5)), args=(5,)), _reads(range(5))),
+    _line_play(
+        "page beside another arrival",
+        _stored(reads_items, _committed(_send(FLOW, range(2))), args=(2,)),
+        _reads(range(2)),
+        _rounds(1),
+        meanwhile=lambda _scene, actor: actor.store.effects.note_waiting_line(FLOW, "another"),
+    ),
     _line_play(
         "awaited signal in a line",
         _stored(reads_after_go, _send(FLOW, range(4)), _send(FLOW, ["go"], "go"), args=(4,)),
@@ -247,7 +258,7 @@ OF_LINES = (
     _line_play(
         "signals of a call that reads none", _earlier(_send(entity_reads.s(0), range(2))), _reads(kept=range(2))
     ),
-    _ending_play("line of a task that ends", _FULL, _reads([0], kept=range(1, 6))),
+    _ending_play("line of a task that ends", _FULL, _reads(["go"], kept=range(5))),
     _ending_play("line of a revoked entity", _BACKLOG, _reads(kept=range(4)), _revoke, **_SENT),
     _ending_play("line of a cancelled entity", _BACKLOG, _reads(kept=range(4)), _cancel, **_SENT),
 )

@@ -1,4 +1,4 @@
-"""The warning about signals that a task has not read."""
+"""The signals that a task has not read when it ends."""
 
 from contextvars import Context
 
@@ -38,3 +38,20 @@ def test_a_signal_that_arrives_during_the_last_run_is_logged(flows, caplog):
     assert [message for message in caplog.messages if "without reading" in message] == [
         f"task {results[1].id} has ended without reading 1 of its signals: 'late'"
     ]
+
+
+def test_the_next_call_does_not_get_the_signals_of_a_cancelled_one(flows):
+    def work(self):
+        self.step.run("note", flows.do, self.step.wait_for("item"))
+        self.step.wait_for("never")
+
+    outbox = flows.app.outbox
+    entity = flows.flow(work, unique_key="one", unique_until="finished").s()
+    first = entity.delay()
+    for value in ("read", "unread"):
+        outbox.signal(entity, "item", value)
+    flows.work()
+    outbox.revoke(first.id)
+    outbox.signal(entity, "item", "later")
+    flows.work()
+    assert (flows.ran("value"), flows.unfinished()) == (["read", "later"], {"failed": 1, "pending": 1})
