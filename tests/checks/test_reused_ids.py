@@ -103,6 +103,16 @@ def test_a_batch_stores_its_other_work_once(flows, send):
     )
 
 
+def test_a_batched_signal_with_the_id_of_a_waiting_one_is_kept_as_a_failed_call(flows):
+    outbox = start(flows).app.outbox
+    outbox.run_in_transaction("default", lambda _: send_signal(flows, "value"))
+    with outbox.batch():
+        outbox.signal("listener", "first")
+        send_signal(flows, "total")
+    flows.work()
+    assert ["reused-id:total" in task.error for task in outbox.find_tasks(state="failed")] == [True]
+
+
 def test_a_batch_stores_its_tasks_although_it_refuses_an_events_id(flows):
     outbox = start(flows).app.outbox
     with pytest.raises(StrictModeError, match="reused-id:total"), outbox.batch():  # noqa: PT012 - the block's end raises

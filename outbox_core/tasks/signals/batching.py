@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple, cast
+from zlib import crc32
 
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.keys.unique import unique_of
@@ -47,6 +48,8 @@ class Allowance(NamedTuple):
 
     tenant_id: str
     task_id: str
+    signal_ids: set[str]
+    """The ids that senders have chosen. A signal that repeats one is sent at once, so that the two are compared."""
     line: str = ""
     recipient: Recipient | None = None
     room: Amount = Amount()
@@ -83,12 +86,17 @@ def _send(
     if batch is None:
         return send_now()
     key = (sending.store, current_tenant.get(), *whom)
-    if key in batch.recipients and not sending.signal.is_question and _buffered(batch, key, sending, call):
+    signal, known = sending.signal, batch.recipients.get(key)
+    signal_ids = known.signal_ids if known else set()
+    may_wait = known and not signal.is_question and signal.signal_id not in signal_ids
+    if sending.may_repeat:
+        signal_ids.add(signal.signal_id)
+    if may_wait and _buffered(batch, key, sending, call):
         return None
     batch.flush_signals()  # It may be for the same task as one of them.
     outcome = send_now()
     if sending.tenant_id:
-        batch.recipients[key] = Allowance(sending.tenant_id, sending.task_id if call is None else "")
+        batch.recipients[key] = Allowance(sending.tenant_id, sending.task_id if call is None else "", signal_ids)
     return outcome
 
 
@@ -177,7 +185,8 @@ def _route_repeated(store: Store, signals: Sequence[BatchedSignal]) -> None:
 
 def _delivery(runtime: TaskRuntime, one: BatchedSignal) -> NewTask:
     recipient = one.known.recipient
-    if one.call is None:
-        return delivery_to(cast("Recipient", recipient), one.signal)
+    if one.call is None:  # One that differs from a waiting signal with its id is stored, so that the holder reports it.
+        call = delivery_to(cast("Recipient", recipient), one.signal)
+        return replace(call, task_id=f"{call.task_id}:{crc32(f'{one.signal.name}|{one.signal.value}'.encode()):08x}")
     key, delivery_id = unique_of(one.call).key, runtime.entropy.token()
     return entity_delivery(one.call, key, one.signal, delivery_id, is_for_new_call=is_vacant(recipient))
