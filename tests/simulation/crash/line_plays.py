@@ -120,6 +120,14 @@ def _committed(send):
     return lambda scene, actor: run_in_transaction(actor.store, actor.runtime, lambda _: send(scene, actor))
 
 
+def _batched(send):
+    def act(scene, actor):
+        with assigned(_actor, actor), app.outbox.batch():
+            send(scene, actor)
+
+    return act
+
+
 def _rolled_back(send):
     def act(scene, actor):
         with suppress(KeyError):
@@ -219,6 +227,13 @@ OF_LINES = (
         "pages of a line by signature", _earlier(_committed(_send(entity_reads.s(4), range(4)))), _reads(range(4))
     ),
     _line_play("pages of a line by id", _stored(reads_items, _send(FLOW, range(5)), args=(5,)), _reads(range(5))),
+    _line_play(
+        "signals of a batch",
+        _stored(reads_items, args=(3,)),
+        _reads(range(3)),
+        _batched(_send(FLOW, range(3))),
+        **_SENT,
+    ),
     _line_play(
         "page beside another arrival",
         _stored(reads_items, _committed(_send(FLOW, range(2))), args=(2,)),
