@@ -110,7 +110,7 @@ def test_a_batched_signal_with_the_id_of_a_waiting_one_is_kept_as_a_failed_call(
         outbox.signal("listener", "first")
         send_signal(flows, "total")
     flows.work()
-    assert ["reused-id:total" in task.error for task in outbox.find_tasks(state="failed")] == [True]
+    assert ["signal_id of 'value'" in task.error for task in outbox.find_tasks(state="failed")] == [True]
 
 
 def test_a_batch_stores_its_tasks_although_it_refuses_an_events_id(flows):
