@@ -80,6 +80,12 @@ def reads_after_go(self, count):
     _read(self, count)
 
 
+@_task
+def reads_and_is_replaced(self):
+    _read(self, 1)
+    raise self.replace(reads_items.si(1))
+
+
 @_entity
 def entity_reads(self, count):
     _read(self, count)
@@ -232,6 +238,13 @@ OF_LINES = (
         _stored(reads_items, args=(3,)),
         _reads(range(3)),
         _batched(_send(FLOW, range(3))),
+        **_SENT,
+    ),
+    _line_play(
+        "signal that only a receipt knows",
+        _stored(reads_and_is_replaced, _send(FLOW, [0]), _work, _committed(_send(FLOW, [1]))),
+        _reads([1]),
+        _then(_send(FLOW, [0]), _rounds(1)),
         **_SENT,
     ),
     _line_play(
