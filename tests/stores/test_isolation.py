@@ -923,6 +923,7 @@ ATTACKS: dict[str, Attack] = {
     ),
     "task_data.review_chords": (lambda acme, _: acme.part(MongoTenantTasks).review_chords(["theirs"], EPOCH), None),
     "task_data.erase_output": (lambda acme, v: acme.part(MongoTenantTasks).erase_output(v.effects()), None),
+    "task_data.erase_signals": (lambda acme, v: acme.part(MongoTenantTasks).erase_signals(v.effects()), ([], {})),
     "task_data.erase_own_tasks": (lambda acme, _: acme.part(MongoTenantTasks).erase_own_tasks(), None),
     "task_data.forget_failures": (lambda acme, _: acme.part(MongoTenantTasks).forget_failures([_FAILED]), None),
     "tenant_data.unfinished": (lambda acme, _: acme.part(MongoTenantData).unfinished(), 0),

@@ -83,10 +83,10 @@ class UnreadSignals(SignalLines, UniqueKeys):
 
     def release_lines(self, task: StoredEffect, workflow: Workflow) -> None:
         """Wake the holders that wait for an ended task. They find a cancelled one only through its unique key."""
-        tenant_id = self._own(task.tenant_id)
+        self._own(task.tenant_id)
         if task.unique_key and task.was_cancelled:
             self._renew_key(task.document, None)
-        self.wake_holders(workflow.waiting_lines, tenant_id)
+        self.wake_holders(workflow.waiting_lines, task.tenant_id)
 
 
 def leave_signals(effects: MongoEffectStore, effect_ids: Sequence[str]) -> None:
