@@ -293,7 +293,7 @@ def _renamed(document: dict[str, Any], tenant: str) -> dict[str, Any]:
         renamed[name] = document[name].replace(_TEMPLATE, tenant)
     if "chunks" in document:  # So does the id of a page.
         renamed["chunks"] = [chunk_id.replace(_TEMPLATE, tenant) for chunk_id in document["chunks"]]
-    for position, signal in document.get("signals", {}).items():
+    for position, signal in document.get("signals", {}).items() if "state" in document else ():
         if "call" in signal:
             call = signal["call"].replace(_TEMPLATE, tenant)
             renamed["signals"] = {**renamed["signals"], position: {**signal, "call": call}}
