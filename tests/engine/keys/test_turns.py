@@ -45,13 +45,13 @@ class Bank:
         task.step.run("end", self.log.append, f"-{name}")
         return name
 
-    def ran(self):
+    def ran(self, failed=0):
         """Run everything, check that no two calls have overlapped, and return their names."""
         self.kit.run_to_the_end("6h")
         entries = [entry for entry in self.log if isinstance(entry, str)]
         names = [entry[1:] for entry in entries[::2]]
         assert entries == [sign + name for name in names for sign in "+-"]
-        assert not self.kit.dead_letters
+        assert len(self.kit.dead_letters) == failed
         return "".join(names)
 
 
@@ -114,7 +114,7 @@ def test_a_call_with_an_unrelated_ordering_key_waits_too(bank, way):
 def test_calls_that_are_all_given_one_ordering_key_do_not_wait_for_each_other(bank):
     bank.sync.apply_async((1, "a"), task_id="a", ordering_key="ann")
     bank.app.outbox.signal(bank.sync.si(1, "b").set(ordering_key="ann"), "hello")
-    assert bank.ran() == "ab"
+    assert bank.ran(failed=1) == "ab"  # A failed call keeps the signal, which no call has read.
 
 
 def test_a_new_call_waits_for_a_revoked_one_that_is_still_running(bank):
