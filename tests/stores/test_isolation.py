@@ -441,6 +441,14 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: acme.effects.deliver(v.harness.other.effects.recipient("t"), [Signal("id", "go", "1")]),
         False,
     ),
+    "effects.deliver_new": (
+        lambda acme, v: acme.effects.deliver_new(v.harness.other.effects.recipient("t"), Signal("id", "go", "1")),
+        False,
+    ),
+    "effects.are_lines_empty": (
+        lambda acme, v: acme.effects.are_lines_empty(v.harness.other.effects.recipient("t")),
+        True,
+    ),
     "effects.entity": (lambda acme, _: [acme.effects.entity(key) for key in "ef"], [Entity()] * 2),
     "effects.await_majority": (
         lambda acme, v: _raises(ContentionError, lambda: acme.effects.await_majority(_others_recipient(v))),

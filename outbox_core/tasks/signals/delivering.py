@@ -11,7 +11,7 @@ import threading
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from outbox_core.common.check_catalogue import Check
@@ -56,14 +56,21 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import Recipient, Signal
     from outbox_core.tasks.runtime import TaskRuntime
 
-_T = TypeVar("_T")
+_MAX_KNOWN = 1_000
 
 _turns: PerProcess[WeakValueDictionary[tuple[str, str], threading.RLock]] = PerProcess(WeakValueDictionary)
-"""The locks of the recipients that are being signalled, by tenant and task id or unique key."""
+"""The locks of the recipients that are being signalled, by tenant, and task id or the entity's line."""
 
 
 class CancelledRecipientError(CallEndedError):
     """The task has been revoked, and no worker has ended it yet."""
+
+
+class _KnownRecipients(dict[tuple[str, str], "Recipient"]):
+    """The tasks to which a process has written signals, with the keys of `_turns`. They may have ended since."""
+
+    def __init__(self, _store: Store) -> None:
+        super().__init__()
 
 
 @dataclass
@@ -92,19 +99,33 @@ class Sending:
     def to_entity(self, call: NewTask) -> bool | None:
         """Like `to_task`, for the signature `call`."""
         self.tenant_id = call.tenant_id
-        return self._retrying(call.tenant_id, unique_of(call).key, partial(self._to_entity, call))
+        return self._retrying(call.tenant_id, line_of_entity(unique_of(call).key), partial(self._to_entity, call))
 
-    def _retrying(self, tenant_id: str, whom: str, send: Callable[[], _T]) -> _T:
+    def _retrying(self, tenant_id: str, whom: str, send: Callable[[], bool | None]) -> bool | None:
         if self.within is not None:
             return send()
         clock, limits = self.runtime.clock, self.runtime.limits
 
-        def in_turn() -> _T:
-            may_race = self.may_repeat or not self.signal.is_small
-            with _turn(tenant_id, whom, limits.op_timeout.total_seconds() / 2) if may_race else nullcontext():
+        def in_turn() -> bool | None:
+            if self._to_known(tenant_id, whom):
+                return True
+            with _turn(tenant_id, whom, limits.op_timeout.total_seconds() / 2) if self.may_repeat else nullcontext():
                 return send()
 
         return retry_transient(clock, clock.monotonic() + limits.gap_grace.total_seconds(), in_turn)
+
+    def _to_known(self, tenant_id: str, whom: str) -> bool:
+        """Write a new signal to the task that has taken this process's last one. That saves the costly read of it."""
+        known = self.store.part(_KnownRecipients)
+        if self.may_repeat or (recipient := known.get((tenant_id, whom))) is None:
+            return False
+        tenant = self.store.tenant(tenant_id)
+        if tenant.effects.are_lines_empty(recipient) and self._written(
+            recipient, partial(tenant.effects.deliver_new, recipient, self.signal)
+        ):
+            return True
+        known.pop((tenant_id, whom), None)
+        return False
 
     @property
     def _known_id(self) -> str:
@@ -122,7 +143,8 @@ class Sending:
         if recipient.has_signal:
             return self._repeated(tenant, recipient)
         if self.within is None and recipient.has_room_for(self.signal):
-            return self._write(tenant, recipient)
+            is_named = (recipient.tenant_id, recipient.task_id) == (tenant_id or current_tenant.get(), task_id)
+            return self._write(tenant, recipient, task_id if is_named else "")
         delivery = delivery_to(recipient, self.signal)
         try:
             require_unfinished(recipient)
@@ -174,7 +196,7 @@ class Sending:
             if recipient and recipient.has_signal:
                 return self._repeated(tenant, recipient)
             if recipient and recipient.has_room_for(self.signal):
-                return self._write(tenant, recipient)
+                return self._write(tenant, recipient, line)
         if self.within is None:
             room_for(self.signal, tenant, line, recipient)
         self.task_id, self.delivery_id = "", self.delivery_id or self.runtime.entropy.token()
@@ -182,13 +204,29 @@ class Sending:
         enqueue_tasks(self.store, self.runtime, [delivery], self.within)
         return None
 
-    def _write(self, tenant: Tenant, recipient: Recipient) -> bool:
-        is_new, self.may_repeat, self.task_id = not self.may_repeat, True, recipient.task_id
-        if not tenant.effects.deliver(recipient, [self.signal], is_new=is_new):
-            if is_new:
-                self.may_repeat, self.task_id = False, ""
+    def _write(self, tenant: Tenant, recipient: Recipient, whom: str) -> bool:
+        """Write the signal to a task that has room for it, and remember the task under `whom`, if that is given."""
+        is_new, effects = not self.may_repeat, tenant.effects
+
+        def write() -> bool:
+            return effects.deliver(recipient, [self.signal]) or (is_new and effects.deliver_new(recipient, self.signal))
+
+        if not self._written(recipient, write):
             raise ContentionError(f"task {recipient.task_id} changed while a signal was being stored")
-        self.may_repeat = not is_new
+        if is_new and whom:
+            known = self.store.part(_KnownRecipients)
+            if len(known) >= _MAX_KNOWN:
+                known.clear()
+            known[recipient.tenant_id, whom] = recipient
+        return True
+
+    def _written(self, recipient: Recipient, write: Callable[[], bool]) -> bool:
+        """Call `write`. If it raises, the task may have the signal."""
+        before = self.may_repeat, self.task_id
+        self.may_repeat, self.tenant_id, self.task_id = True, recipient.tenant_id, recipient.task_id
+        if not write():
+            self.may_repeat, self.task_id = before
+            return False
         hint_queue(self.runtime.hints, recipient.tenant_id, recipient.queue)
         return True
 

@@ -71,6 +71,7 @@ READS = frozenset(
         "effects.relatives",
         "effects.chunks",
         *("effects.entity", "effects.await_majority", "effects.signal_receipts", "effects.ended_inboxes"),
+        "effects.are_lines_empty",
         *("effects.waiting_signals", "effects.line_start", "effects.count_waiting", "effects.left_signal"),
         "effects.calls_for_unread",
         "maintenance.estimated_now",

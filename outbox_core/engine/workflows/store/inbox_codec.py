@@ -60,7 +60,14 @@ def summary_fields(signal_id: str) -> dict[str, Any]:
 _LACKS_SIGNAL = {"$not": ["$$this.v.taken"]}
 
 
-def append_update(queue: str, signals: Sequence[Signal], drained_line: str = "") -> list[dict[str, Any]]:
+def takes_signal(signals: int, size: int) -> dict[str, Any]:
+    """Return whether a task is open, and has at most so many signals and bytes. Read signals may count too."""
+    has_room = [{"$lte": [{"$size": entries_of("signals")}, signals]}, {"$lte": [{"$bsonSize": "$signals"}, size]}]
+    is_intact = {"$in": [{"$type": "$signals"}, ["object", "missing"]]}
+    return {"$cond": [is_intact, {"$and": [*has_room, {"$not": [IS_ENDING]}, {"$not": [IS_CLOSED]}]}, False]}
+
+
+def append_update(signals: Sequence[Signal], drained_line: str = "") -> list[dict[str, Any]]:
     """Return the update that adds signals to a window, and makes the task due if it waits for one of them.
 
     The server chooses their positions, so concurrent senders need not repeat their writes.
@@ -77,7 +84,7 @@ def append_update(queue: str, signals: Sequence[Signal], drained_line: str = "")
     waits = {"$or": [{"$in": ["$waits_for", {"$literal": targets}]}, is_receiving]}
     fields = {
         "signals": {"$mergeObjects": [{"$ifNull": ["$signals", {}]}, added]},
-        **waking(waits, len(signals), {"$literal": queue}),
+        **waking(waits, len(signals)),
     }
     if any(signal.call for signal in signals):
         fields[UNTIL_FINISHED] = True
@@ -87,9 +94,9 @@ def append_update(queue: str, signals: Sequence[Signal], drained_line: str = "")
     return [{"$set": fields}]
 
 
-def waking(waits: object, count: int, queue: object, due: object = "$$NOW") -> dict[str, Any]:
+def waking(waits: object, count: int, due: object = "$$NOW") -> dict[str, Any]:
     """Return the fields that count arrivals, and make a task `due` and announce it if it `waits` for them."""
-    received = {"$add": [RECEIVED, count]}
+    received, queue = {"$add": [RECEIVED, count]}, _text("$queue", "")
     return {
         "received": received,
         "not_before": {"$cond": [waits, {"$min": ["$not_before", due]}, "$not_before"]},

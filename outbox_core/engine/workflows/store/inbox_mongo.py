@@ -24,12 +24,12 @@ from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, line_of_enti
 from outbox_core.engine.workflows.steps import Recipient
 from outbox_core.engine.workflows.store.inbox_codec import (
     IS_CLOSED,
-    IS_ENDING,
     KEPT_OPEN,
     MOVED,
     RECEIVED,
     append_update,
     summary_fields,
+    takes_signal,
 )
 from outbox_core.engine.workflows.store.steps_codec import (
     CONTINUED,
@@ -53,9 +53,6 @@ _FIELDS = (
     "tenant_id", "event_id", "state", "outcome", "done_at", "updated_at", "queue", "received", "revoked", "undone_by",
     "erased", "unique_key", UNTIL_FINISHED, AWAITS_KEY, *RECEIPT_FIELDS,
 )  # fmt: skip
-
-_CONCURRENT_SIGNALS = 32
-"""A small signal that cannot be a repetition is written even if this many others have arrived since its read."""
 
 
 class Entity(NamedTuple):
@@ -154,6 +151,7 @@ class Inboxes(UniqueKeys):
             size=task["unread"]["bytes"],
             line=min(busy_lines, default=own_line),
             is_line_busy=bool(busy_lines),
+            unique_key=stored.unique_key,
             updated_at=stored.updated_at,
             has_signal=bool(names),
             signal_name=next((name for name in names if isinstance(name, str)), ""),
@@ -181,26 +179,38 @@ class Inboxes(UniqueKeys):
         )
         return {keys[receipt["_id"]]: stored_text(receipt, "value") for receipt in found}
 
-    def deliver(
-        self, recipient: Recipient, signals: Sequence[Signal], *, is_new: bool = False, drained_line: str = ""
-    ) -> bool:
+    def deliver(self, recipient: Recipient, signals: Sequence[Signal], *, drained_line: str = "") -> bool:
         """Add signals to a task's window, and make the task due if it waits for one of them.
 
-        Returns False, with nothing written, if the task has ended or received something since it was read. One signal
-        that `is_new` cannot be among those arrivals, and so tolerates a few.
+        Returns False, with nothing written, if the task has ended or received something since it was read.
         """
         query = {**self._task(recipient.task_id), "received": recipient.received or None}
-        if is_new and signals[0].is_small:
-            is_recent = {"$lte": [RECEIVED, recipient.received + _CONCURRENT_SIGNALS]}
-            is_unchanged = {"$eq": [RECEIVED, recipient.received]}
-            is_open = {"$and": [is_recent, {"$not": [IS_ENDING]}, {"$not": [IS_CLOSED]}]}
-            query = {**self._task(recipient.task_id), "$expr": {"$or": [is_unchanged, is_open]}}
         if recipient.has_ended:
             query["erased"] = None
         else:
             query |= {"$or": [{"state": {"$ne": State.DONE.value}}, CONTINUED]}
             query |= {"revoked": {"$ne": True}, "undone_by": None}
-        return self._update(query, append_update(recipient.queue, signals, drained_line))
+        return self._update(query, append_update(signals, drained_line))
+
+    def deliver_new(self, known: Recipient, signal: Signal) -> bool:
+        """Like `deliver`, for a signal that the task cannot have. The server checks that the task has room for it.
+
+        The task may therefore have been read long ago, and concurrent senders need not repeat their writes. This also
+        returns False in rare states, for which the sender reads the task again.
+        """
+        query = {**self._task(known.task_id), "state": {"$in": [state.value for state in UNFINISHED]}}
+        query |= {"unique_key": known.unique_key or None, AWAITS_KEY: None, "revoked": {"$ne": True}, "undone_by": None}
+        return self._update({**query, "$expr": takes_signal(*signal.fullest_window)}, append_update([signal]))
+
+    def are_lines_empty(self, known: Recipient) -> bool:
+        """Return whether no signal waits in a task's lines. A line's holder is read last, as in `_recipient`."""
+        lines = [line_of_task(known.task_id), *([line_of_entity(known.unique_key)] if known.unique_key else ())]
+        own = {"tenant_id": self._tenant, "ordering_key": {"$in": lines}}
+        first = [{"$limit": 1}, {"$project": {"_id": True}}]
+        holders = {"coll": EFFECTS, "pipeline": [{"$match": {**own, "key_held": True, MOVED: None}}, *first]}
+        pipeline: list[Any] = [{"$match": {**own, "state": State.BLOCKED.value}}, *first, {"$unionWith": holders}]
+        with translated():
+            return not list(self._effects.with_options(read_concern=LOCAL).aggregate(pipeline, hint="ordered"))
 
     def keep_inbox_open(self, task_id: str) -> bool:
         """Make `close_inbox` fail in the task's current run. Returns False if the inbox is closed already."""

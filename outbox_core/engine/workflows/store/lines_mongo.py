@@ -186,7 +186,7 @@ def waking_holders(tenant_id: str, lines: Collection[str], pause: timedelta = ti
     """Return the write that wakes the holders of lines, but not within a `pause` after their last runs."""
     due = {"$max": [NOW, {"$add": ["$updated_at", int(pause.total_seconds() * 1000)]}]}
     holders = {"tenant_id": tenant_id, "ordering_key": {"$in": list(lines)}, "key_held": True}
-    fields = waking({"$eq": ["$state", State.PENDING.value]}, 1, {"$ifNull": ["$queue", ""]}, due)
+    fields = waking({"$eq": ["$state", State.PENDING.value]}, 1, due)
     return UpdateMany(holders, [{"$set": fields}], hint="key_held")
 
 

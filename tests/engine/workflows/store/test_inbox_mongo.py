@@ -48,11 +48,13 @@ def test_signals_get_the_next_positions(harness, effects, moves_signals, positio
     assert (found.received, found.signals, found.size, found.is_signal_unread) == (4, 3, 15, True)
 
 
-def test_only_a_new_signal_is_written_after_other_arrivals_and_only_after_a_few(effects):
+def test_only_a_new_signal_is_written_after_other_arrivals_and_only_while_there_is_room(effects, monkeypatch):
+    monkeypatch.setattr("outbox_core.engine.workflows.steps.MAX_SIGNALS", 3)
     read = effects.recipient("flow")
     assert deliver(effects, "first")
     assert not deliver(effects, "first", read=read)
-    assert [deliver(effects, f"s{n}", read=read, is_new=True) for n in range(33)] == [True] * 32 + [False]
+    assert not effects.deliver_new(read, Signal("large", "item", "1" * (2**21 - 10)))
+    assert [effects.deliver_new(read, Signal(f"s{n}", "item", "1")) for n in range(3)] == [True, True, False]
 
 
 @pytest.mark.parametrize("end", ["close", "outcome", "revoked", "undone", "done"])
@@ -66,7 +68,7 @@ def test_a_new_signal_is_not_written_after_the_inbox_has_closed(harness, effects
     else:
         fields = {"revoked": {"revoked": True}, "undone": {"undone_by": "undo"}, "done": {"state": "done"}}
         harness.change("trigger_effects", ID, **fields[end])
-    assert not deliver(effects, "late", read=read, is_new=True)
+    assert not effects.deliver_new(read, Signal("late", "item", "1"))
     assert not effects.recipient("flow").takes_signals
 
 
