@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from outbox_core.common.limits import as_duration
-from outbox_core.engine.workflows.signal_lines import line_of_entity, line_of_task
+from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import StepTimeoutError
 from outbox_core.tasks.signals.model import Signal
@@ -138,7 +138,9 @@ def _may_have_unseen_signal(
     lines = [line_of_task(task_id), *([line_of_entity(key)] if key else ())]
     for line in dict.fromkeys([*lines, *log.table.workflow.waiting_lines]):
         waiting, _has_more = log.writer.patiently(partial(store.effects.waiting_signals, line, _SEARCHED, names))
-        if any(not (deadline and one.signal.at and one.signal.at > deadline) for one in waiting):
+        if line.startswith(ENTITY_LINES):  # It can also have signals to the ids of earlier calls.
+            waiting = [one for one in waiting if one.task_id in {"", task_id}]
+        if any(not one.signal.is_after(deadline) for one in waiting):
             return True
     current = log.writer.patiently(lambda: store.effects.recipient(task_id))
     return current is not None and current.received != log.table.workflow.received
