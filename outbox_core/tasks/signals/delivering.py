@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakValueDictionary
@@ -123,7 +123,8 @@ class Sending:
             return self._repeated(tenant, recipient)
         if self.within is None and recipient.has_room_for(self.signal):
             return self._write(tenant, recipient)
-        delivery = delivery_to(recipient, self.signal)
+        # A relayed signal keeps its place among those to the entity's signature; see `place_relayed`.
+        delivery = replace(delivery_to(recipient, self.signal), called_at=self.signal.at if self.is_late else None)
         try:
             require_unfinished(recipient)
             if self.within is None:

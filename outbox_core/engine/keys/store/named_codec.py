@@ -74,7 +74,7 @@ def order_fields(task: NewTask, now: datetime, position: int) -> dict[str, Any]:
         fields[NAMED_POSITION] = position or own_positions.get().next(now)
     if task.awaits_relay:
         fields[AWAITS_RELAY] = now
-    if task.relayed and task.called_at:
+    if (task.relayed or task.waiting_signal) and task.called_at:
         fields[CALLED_AT] = task.called_at
     return fields
 

@@ -127,12 +127,14 @@ class NamedCalls(EffectCollections):
         last = min(in_ms(until) * 1000, max(marked, default=0))
         writes: list[UpdateOne | UpdateMany] = []
         position = 0
-        for call in blocked:
+        # The holder of a line of signals may itself have been relayed.
+        relayed = [call for call in holder if AWAITS_RELAY not in call]
+        for call in sorted([*relayed, *blocked], key=lambda call: stored_count(call, "position")):
             called = in_ms(stored_time(call, CALLED_AT) or EPOCH) * 1000
             if 0 < called <= last:
                 # It goes ahead of the calls of its millisecond. Relayed calls keep their order, whatever their times.
                 position = min(max(called - 1000, position + 1), stored_count(call, "position"))
-                own = {"_id": call["_id"], **self._blocked(key)}
+                own = {"_id": call["_id"], **({"tenant_id": self._tenant} if call in relayed else self._blocked(key))}
                 writes.append(UpdateOne(own, {"$set": {"position": position}}, hint=BY_ID))
         caught_up = {**self._blocked(key), AWAITS_RELAY: {"$lte": until}}
         writes.append(UpdateMany(caught_up, {"$unset": {AWAITS_RELAY: ""}}, hint="ordered"))
