@@ -17,7 +17,7 @@ from tests.workflows.driver import OPERATOR, KitDriver
 from tests.workflows.small_pages import pages_for
 
 _ROUNDS = 60
-_SETTLING_ROUNDS = 400
+_SETTLING_ROUNDS = 100
 _ASKED_AGAIN = 3
 _MAX_SENT = 30
 _MAX_CRASHES = 2
@@ -119,6 +119,8 @@ class SignalDriver(KitDriver):
         for _ in range(_ROUNDS):
             self.settle()
             self.note_wait()
+            if self.ledger.count("restless"):
+                break
             if self.failed_call():
                 self.retry()
             elif row := self.waiting_call():
@@ -136,8 +138,8 @@ class SignalDriver(KitDriver):
             if due is None or due > self.kit.now + _SOON or self.failed_call():
                 return
             self.kit.advance(max(due - self.kit.now, timedelta(milliseconds=300)))
-        self.ledger.write("restless")
-        self.actions.clear()
+        busy = [(row["bot_id"], row.get("waits_for")) for row in self.rows() if row["state"] == "pending"]
+        self.ledger.write("restless", busy=busy)
 
     def note_wait(self):
         """Note that a call waits for a signal, although the worker is idle and no signal is about to move."""

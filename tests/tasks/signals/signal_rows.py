@@ -70,11 +70,16 @@ class Table:
         self.moment()
         return any(self.kit.now - at > age for _id, _payload, at in self.rows[:1])
 
+    def aging(self, row_id, payload, at):
+        """Return a row that grows older while its relay is interrupted, as a real one does through `read_at`."""
+        kind = type("AgingRow", (SqlRow,), {"age": property(lambda _row: self.kit.now - at)})
+        return kind(row_id, payload, None)
+
     def relay(self):
         """Store the committed rows one by one and then delete them, so that a crash repeats some."""
         taken, outbox = list(self.rows), self.kit.outbox
         for row_id, payload, at in taken:
-            row = SqlRow(row_id, payload, self.kit.now - at)
+            row = self.aging(row_id, payload, at)
             try:
                 store_rows(outbox.store, outbox.runtime, [row])
             except DefinitiveError as error:
