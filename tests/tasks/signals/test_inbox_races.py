@@ -5,13 +5,13 @@ from datetime import timedelta
 
 import pytest
 
-from tests.tasks.signals import test_inbox
+from tests.tasks.signals import boxes
+from tests.tasks.signals.boxes import send, until_the_end
 from tests.tasks.signals.signal_rows import Table
-from tests.tasks.signals.test_inbox import send, until_the_end
 
 pytestmark = pytest.mark.promise("T13")
 
-box = test_inbox.box
+box = boxes.box
 
 
 def test_a_wait_for_several_names_reads_a_backlog_in_order(box):
@@ -61,3 +61,40 @@ def test_a_signal_that_was_sent_in_time_passes_a_window_of_late_ones(box, kit):
 
     box.outbox.run_in_transaction("default", commit_late)
     assert box.read("5s")[0] == ["in time"]
+
+
+def test_a_wait_times_out_beside_a_signal_to_an_earlier_call(box, kit):
+    entity = box.define(lambda _task, take: take(["end"], 10))
+    first = entity.delay().id
+    box.read()
+
+    def commit_late(_transaction):
+        for value in range(5):
+            box.outbox.signal(entity, "add", value)
+        box.outbox.signal(first, "end", "for the first")
+        Context().run(box.read, "11s")
+        return Context().run(entity.delay)
+
+    second = box.outbox.run_in_transaction("default", commit_late)
+    kit.run_for("12s")
+    assert second.state == "SUCCESS"
+
+
+@pytest.mark.parametrize("is_first_by_id", [False, True])
+def test_relayed_signals_keep_their_order_when_a_later_one_has_waited_for_them(box, kit, is_first_by_id):
+    entity = box.define(lambda task, take: [task.step.sleep("start", 20), until_the_end(task, take)])
+    task_id, table = entity.delay().id, Table(kit, lambda: None)
+    with table.installed():
+        send(box.outbox, "directly", entity, range(4))
+        for value in (4, 5, 6):
+            kit.advance(timedelta(seconds=1))
+            with table.transaction() as session:
+                box.outbox.signal(task_id if is_first_by_id and value < 6 else entity, "add", value, session=session)
+            if value == 4:
+                table.relay()
+                box.read()
+        kit.advance(timedelta(seconds=1))
+        send(box.outbox, "transaction", entity, [7])
+        kit.advance(timedelta(seconds=1))
+        table.relay()
+        assert box.read("30s") == [list(range(8))]
