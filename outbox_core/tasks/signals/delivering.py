@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -145,7 +145,8 @@ class Sending:
         if self.within is None and recipient.has_room_for(self.signal):
             is_named = (recipient.tenant_id, recipient.task_id) == (tenant_id or current_tenant.get(), task_id)
             return self._write(tenant, recipient, task_id if is_named else "")
-        delivery = delivery_to(recipient, self.signal)
+        # A relayed signal keeps its place among those to the entity's signature; see `place_relayed`.
+        delivery = replace(delivery_to(recipient, self.signal), called_at=self.signal.at if self.is_late else None)
         try:
             require_unfinished(recipient)
             if self.within is None:
