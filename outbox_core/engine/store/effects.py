@@ -47,7 +47,7 @@ from outbox_core.engine.workflows.store.chords_mongo import Chords
 from outbox_core.engine.workflows.store.inbox_mongo import Inboxes
 from outbox_core.engine.workflows.store.steps_codec import UNTIL_FINISHED, WORKFLOW_FIELDS
 from outbox_core.engine.workflows.store.steps_mongo import UndoWrites
-from outbox_core.engine.workflows.store.unread import UnreadSignals
+from outbox_core.engine.workflows.store.unread_mongo import UnreadSignals
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from contextlib import (
     suppress,
 )
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.reused_ids import failing_last
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Store
     from outbox_core.events.model import TenantEvent
     from outbox_core.tasks.outbox_base import OutboxBase
-    from outbox_core.tasks.signals.batching import Allowance, BatchedSignal
+    from outbox_core.tasks.signals.buffered import Allowance, BatchedSignal
 
-    Work: TypeAlias = NewTask | TenantEvent | BatchedSignal
+    Work = NewTask | TenantEvent | BatchedSignal
     Write = Callable[[Sequence[Work], object], object]
     InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
     Defer = Callable[..., AbstractAsyncContextManager[None]]

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, cast
 from zlib import crc32
 
 from outbox_core.common.limits import DONE_TTL
@@ -29,6 +29,7 @@ from outbox_core.engine.workflows.signal_lines import (
 from outbox_core.errors import OutboxError, TransientError
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.signals.buffered import Allowance, BatchedSignal
 from outbox_core.tasks.signals.delivering import delivery_to, find_recipient, is_vacant, require_unfinished, room_for
 from outbox_core.tasks.signals.routes import route_key
 
@@ -37,35 +38,10 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.store.store import Store
-    from outbox_core.engine.workflows.steps import Recipient, Signal
+    from outbox_core.engine.workflows.steps import Recipient
     from outbox_core.tasks.runtime import TaskRuntime
     from outbox_core.tasks.sending.block import TaskBlock
     from outbox_core.tasks.signals.delivering import Sending
-
-
-class Allowance(NamedTuple):
-    """What a block knows of a recipient. It looks again once the `room` is used up."""
-
-    tenant_id: str
-    task_id: str
-    signal_ids: set[str]
-    """The ids that senders have chosen. A signal that repeats one is sent at once, so that the two are compared."""
-    line: str = ""
-    recipient: Recipient | None = None
-    room: Amount = Amount()
-
-
-@dataclass
-class BatchedSignal:
-    """A signal that a block has buffered."""
-
-    signal: Signal
-    known: Allowance
-    call: NewTask | None
-    """The signature to which it was sent, if any."""
-    may_repeat: bool
-    written_to: str = ""
-    """The task that may have it already, if the block repeats its write."""
 
 
 def send_to_task(sending: Sending, tenant_id: str | None, task_id: str) -> bool | None:
