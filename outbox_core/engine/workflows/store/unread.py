@@ -13,8 +13,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
-from outbox_core.engine.model.states import State
-from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
@@ -46,10 +44,3 @@ def report_unread_signals(store: Tenant, task_ids: Sequence[str]) -> None:
     """Call `leave_signals` for tasks of one tenant, and ignore a TransientError."""
     with suppress(TransientError):
         leave_signals(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
-
-
-def _has_ended(task: StoredEffect) -> bool:
-    """A run can still fail after its task was revoked."""
-    if task.state == State.DONE:
-        return bool(task.undone_by) or not task.is_continued
-    return bool(task.undone_by) or (task.state == State.FAILED and task.is_revoked)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from pymongo import ReturnDocument
 
 from outbox_core.engine.keys.store.unique_keys_mongo import UniqueKeys
-from outbox_core.engine.model.states import RENEW
+from outbox_core.engine.model.states import RENEW, State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
@@ -75,6 +75,13 @@ class UnreadSignals(SignalLines, UniqueKeys):
         if task.unique_key and task.was_cancelled:
             self._renew_key(task.document, None)
         self.wake_holders(workflow.waiting_lines, task.tenant_id)
+
+
+def _has_ended(task: StoredEffect) -> bool:
+    """A run can still fail after its task was revoked."""
+    if task.state == State.DONE:
+        return bool(task.undone_by) or not task.is_continued
+    return bool(task.undone_by) or (task.state == State.FAILED and task.is_revoked)
 
 
 def _workflow(document: Mapping[str, Any]) -> Workflow | None:
