@@ -146,7 +146,7 @@ def test_the_next_call_has_the_senders_arguments(box):
     assert box.read() == [[0, 1], [2, 3]]
 
 
-def test_a_signal_that_arrives_as_the_call_ends_starts_the_next(box, monkeypatch):
+def test_a_signal_that_arrives_as_the_call_ends_starts_the_next(box, monkeypatch, caplog):
     entity = box.define(lambda _task, take: take(timeout=0))
     close = MongoEffectStore.close_for_outcome
 
@@ -161,6 +161,7 @@ def test_a_signal_that_arrives_as_the_call_ends_starts_the_next(box, monkeypatch
     monkeypatch.setattr(MongoEffectStore, "close_for_outcome", around)
     entity.delay()
     assert (box.read("5s"), outcomes) == ([["before"], ["after"]], [True, None])
+    assert "without reading" not in caplog.text
 
 
 def test_a_call_that_reads_nothing_leaves_its_signals_as_failed_calls(box):

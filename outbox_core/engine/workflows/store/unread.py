@@ -32,8 +32,11 @@ def leave_signals(effects: MongoEffectStore, effect_ids: Sequence[str]) -> None:
             effects.remove_signals(task, list(calls))
         if workflow.waiting_lines:
             effects.release_lines(task, workflow)
+        # The run has passed on those that it had not seen, although they would have failed here.
+        ids = [call.task_id for call in calls.values() if call.error]
+        failed = {one.task_id for one in effects.relatives(ids) if one.has_failed} if ids else ()
         unread = workflow.unread_by_position().items()
-        if names := [one.name for at, one in unread if at not in calls or calls[at].error]:
+        if names := [one.name for at, one in unread if at not in calls or calls[at].task_id in failed]:
             listed = ", ".join(map(repr, dict.fromkeys(names)))
             _log.warning(
                 "task %s has ended without reading %d of its signals: %.500s", task.task_id, len(names), listed
