@@ -52,6 +52,8 @@ def _small_window():
             stack.enter_context(patch(f"outbox_core.{module}.MAX_SIGNALS", _WINDOW))
         stack.enter_context(patch("outbox_core.tasks.signals.delivering.MAX_UNREAD", _LIMIT))
         stack.enter_context(patch.object(moving_signals, "_FOR_ROOM", moving_signals._Pause(_DAY, _DAY)))
+        # MongoDB's clock would decide in which round a woken holder runs.
+        stack.enter_context(patch("outbox_core.engine.keys.store.ordering_mongo._SEARCH_PAUSE", timedelta(0)))
         yield
 
 
