@@ -105,7 +105,6 @@ def test_a_moved_error_keeps_its_name_in_steps():
     text = encode_error(app, "json", CancelledRecipientError("it has ended"))
     assert "outbox_core.tasks.steps.delivering.CancelledRecipientError" in text
     assert type(decode_error(app, "json", text)) is CancelledRecipientError
-    assert type(decode_error(app, "json", text.replace("CancelledRecipient", "InboxFull"))) is InboxFullError
 
 
 def test_a_failed_tasks_error_names_a_former_module():

@@ -17,7 +17,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import TASKS, join_key
-from outbox_core.common.tags import only_tags
+from outbox_core.common.tags import TRACED_TAGS
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import OrderingKey
@@ -160,7 +160,7 @@ def left_signals(task: StoredEffect, workflow: Workflow, seen: Container[int], b
         message="",
         queue=task.queue.name,
         default_queue=task.default_queue,
-        trace=only_tags(task.document.get("trace") or {}),
+        trace={TRACED_TAGS: tags} if (tags := task.trace_entry(TRACED_TAGS)) else {},
     )
     calls = {}
     # Failed calls are placed by time, so that a retry does not mix them with those that other calls have left.
