@@ -205,8 +205,9 @@ class History:
         unread = [(signal, call) for call, ended in calls.items() for signal in ended["unread"]]
         for signal, call in unread:
             sent = self.first_sent.get(signal)
-            # A crash after a cancellation can keep a signal from leaving its call, or from being removed there.
-            is_stranded = call in self.stops and self.of("crash")
+            # A crash can leave a copy of a signal in an ended call, and the signal itself in a cancelled one.
+            is_copy = sent and not sent["to"] and (signal in read or signal in self.kept["signals"])
+            is_stranded = (is_copy or call in self.stops) and self.has_crashed_after(call)
             if sent is None or (not is_stranded and (signal in read or unread.count((signal, call)) > 1)):
                 yield f"{signal} is shown as unread, although it was read, refused or shown already"
             elif self.given_back.get(signal, sent["to"]) != call and not is_stranded:
@@ -219,6 +220,10 @@ class History:
         for signal, error in self.kept["signals"].items():
             if sent := self.first_sent.get(signal):
                 yield from self.keeping(sent, error)
+
+    def has_crashed_after(self, call):
+        ends = [one["position"] for one in self.of("finished", "stopping", call=call)]
+        return any(crash["position"] > min(ends, default=inf) for crash in self.of("crash"))
 
     def keeping(self, sent, error):
         """Judge a signal that has become a failed call."""
