@@ -22,6 +22,7 @@ from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, WaitingSignal, unread_error
@@ -320,8 +321,18 @@ class _Mover:
 
     def _finish(self, signals: Sequence[WaitingSignal], error: Exception | None = None, task_id: str = "") -> None:
         """End the calls of signals. Raises the `error` if the holder's own is among them."""
+        self._forget_left(signals)
         self._effects.finish_signals(self._line, signals, error, task_id)
         if any(one.effect_id == self._run.effect.effect_id for one in signals):
             if error is not None:
                 raise error
             self.has_moved_own = True
+
+    def _forget_left(self, signals: Sequence[WaitingSignal]) -> None:
+        """Remove signals from the calls that have left them, in case a crash has followed the end of one."""
+        left = {(one.left_by, one.signal.signal_id) for one in signals if one.left_by}
+        ids = sorted({task_key(self._run.effect.tenant_id, task_id) for task_id, _signal_id in left})
+        for task, workflow in self._effects.ended_inboxes(ids) if ids else ():
+            unread = workflow.unread_by_position().items()
+            if positions := [at for at, one in unread if one.call and (task.task_id, one.signal_id) in left]:
+                self._effects.remove_signals(task, positions)

@@ -9,6 +9,7 @@ Every step can be repeated. If the worker dies, the next claim of the holder sta
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -19,10 +20,11 @@ from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.order import in_ms
 from outbox_core.engine.model.outcomes import Rerouted
 from outbox_core.engine.store.unblocking import unblock
+from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, LINES, read_delivery
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.running.named import KeyGiver
 from outbox_core.tasks.registry import handlers_of
-from outbox_core.tasks.sql.rows import TEXT_OF_NAMED, text_of_ordering_key
+from outbox_core.tasks.sql.rows import TEXT_OF_NAMED, text_of_ordering_key, text_of_signals
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -94,7 +96,7 @@ def relayed_until(run: ClaimedTask, outbox: Any) -> datetime | None:
     """
     now = run.now()
     waiting_rows = outbox._waiting_rows  # noqa: SLF001 - not for applications
-    texts = [text_of_ordering_key(run.effect.ordering_key), TEXT_OF_NAMED]
+    texts = [text_of_ordering_key(run.effect.ordering_key), TEXT_OF_NAMED, *map(text_of_signals, _recipients(run))]
     waits = outbox._rows_wait(texts)  # noqa: SLF001 - not for applications
     if waits:
         try:
@@ -108,6 +110,17 @@ def relayed_until(run: ClaimedTask, outbox: Any) -> datetime | None:
         detail = f"task {run.effect.name} starts on a worker that has no access to PostgreSQL"
         run.runtime.checks.report(Check.RELAY_NOT_CHECKED, "", detail)
     return max(now, run.call.awaits_relay or now)
+
+
+def _recipients(run: ClaimedTask) -> list[str]:
+    """Return the id of the task whose signals wait under the call's key, if any. Rows may have only that id."""
+    key = run.effect.ordering_key
+    if key.startswith(ENTITY_LINES):
+        call = run.store.effects.entity(key.removeprefix(ENTITY_LINES)).call
+        return [call.task_id] if call else []
+    with suppress(ValueError):
+        return [read_delivery("", run.effect.name, run.call.message, None).task_id] if key.startswith(LINES) else []
+    return []
 
 
 def _put_back(run: ClaimedTask, delay: timedelta = timedelta(0), *, frees_key: bool = False) -> Rerouted:

@@ -193,7 +193,7 @@ def test_a_signal_that_met_an_outage_is_sent_by_the_next_run(service, kit, monke
 
     start_queue(service.flows)
     with monkeypatch.context() as patch:
-        patch.setattr(signalling, "send_signal", unreachable)
+        patch.setattr(signalling, "send_to_task", unreachable)
         service.start(code)
     kit.run_to_the_end()
     assert (service.state, service.done) == ("succeeded", ["tea"])

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.engine.model.effect import Effect, NewTask
+    from outbox_core.engine.workflows.steps import Recipient
 
 
 @dataclass
@@ -138,9 +139,16 @@ class SignalMethods(OutboxBase):
     def _sending(self, signal: Signal, within: object, asking: Asking | None, *, may_repeat: bool) -> Sending:
         """This opens the store, which a sender that has only PostgreSQL does not reach."""
         sending = Sending(self.store, self.runtime, signal, within, may_repeat)
+        if self._has_sql_calls:
+            sending.follows_rows = partial(self._has_rows_for, is_in_transaction=within is not None)
         if asking:
             asking.sending = sending
         return sending
+
+    def _has_rows_for(self, task: Recipient, *, is_in_transaction: bool) -> bool:
+        """A signal outside a transaction has already looked for the rows with its own address."""
+        of_entity = [text_of_ordering_key(line_of_entity(task.unique_key))] if task.unique_key else []
+        return bool((of_entity or is_in_transaction) and self._rows_wait([text_of_signals(task.task_id), *of_entity]))
 
     def _signal_entity(
         self, call: NewTask, signal: Signal, within: object, sending: Callable[[], Sending]

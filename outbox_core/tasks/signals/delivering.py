@@ -86,6 +86,8 @@ class Sending:
     """Whether a task may have the signal already. It cannot have one with a new, random id before the first write."""
     is_late: bool = False
     """Whether the sender can no longer be told that the signal was dropped, so that a check must report it."""
+    follows_rows: Callable[[Recipient], bool] = lambda _: False
+    """Returns whether earlier signals for a task wait in PostgreSQL, perhaps under its other address."""
     tenant_id: str = ""
     task_id: str = ""
     """The task that has the signal or, if it was sent by id, will get it."""
@@ -120,9 +122,8 @@ class Sending:
         if self.may_repeat or (recipient := known.get((tenant_id, whom))) is None:
             return False
         tenant = self.store.tenant(tenant_id)
-        if tenant.effects.are_lines_empty(recipient) and self._written(
-            recipient, partial(tenant.effects.deliver_new, recipient, self.signal)
-        ):
+        is_first = not self.follows_rows(recipient) and tenant.effects.are_lines_empty(recipient)
+        if is_first and self._written(recipient, partial(tenant.effects.deliver_new, recipient, self.signal)):
             return True
         known.pop((tenant_id, whom), None)
         return False
@@ -142,11 +143,13 @@ class Sending:
         tenant = self.store.tenant(recipient.tenant_id)
         if recipient.has_signal:
             return self._repeated(tenant, recipient)
-        if self.within is None and recipient.has_room_for(self.signal):
+        awaits_relay = self.follows_rows(recipient)
+        if self.within is None and not awaits_relay and recipient.has_room_for(self.signal):
             is_named = (recipient.tenant_id, recipient.task_id) == (tenant_id or current_tenant.get(), task_id)
             return self._write(tenant, recipient, task_id if is_named else "")
         # A relayed signal keeps its place among those to the entity's signature; see `place_relayed`.
-        delivery = replace(delivery_to(recipient, self.signal), called_at=self.signal.at if self.is_late else None)
+        called_at = self.signal.at if self.is_late else None
+        delivery = replace(delivery_to(recipient, self.signal), called_at=called_at, awaits_relay=awaits_relay)
         try:
             require_unfinished(recipient)
             if self.within is None:
@@ -182,7 +185,9 @@ class Sending:
         running = recipient = tenant.effects.entity(key, self._known_id).call
         if running and running.holds_signal:
             return self._repeated(tenant, running)
-        if self.within is None and (
+        awaits_relay = running is not None and self.follows_rows(running)
+        is_direct = self.within is None and not awaits_relay
+        if is_direct and (
             running.has_room_for(self.signal) if running else tenant.effects.line_start(line, call.tenant_id) is None
         ):
             running_id = running.task_id if running else ""
@@ -202,7 +207,7 @@ class Sending:
             room_for(self.signal, tenant, line, recipient)
         self.task_id, self.delivery_id = "", self.delivery_id or self.runtime.entropy.token()
         delivery = entity_delivery(call, key, self.signal, self.delivery_id, is_for_new_call=is_vacant(recipient))
-        enqueue_tasks(self.store, self.runtime, [delivery], self.within)
+        enqueue_tasks(self.store, self.runtime, [replace(delivery, awaits_relay=awaits_relay)], self.within)
         return None
 
     def _write(self, tenant: Tenant, recipient: Recipient, whom: str) -> bool:

@@ -145,10 +145,6 @@ class History:
             if sent["signal"] != signal or sent["position"] < self.first_sent[signal]["position"]:
                 continue
             is_in_group = accepted["group"] == sent["group"] and accepted["began"] < sent["began"]
-            # A row in PostgreSQL is found only by its address, and not for a signal to an id in a MongoDB transaction.
-            misses_rows = sent["to"] != accepted["to"] or (sent["to"] and sent["how"] == "commit")
-            if misses_rows and sent["how"] != "sql" and accepted["signal"] in sent["rows"]:
-                return False
             if sent["position"] < accepted["position"] and not is_in_group:
                 return False
         return True

@@ -98,3 +98,20 @@ def test_relayed_signals_keep_their_order_when_a_later_one_has_waited_for_them(b
         kit.advance(timedelta(seconds=1))
         table.relay()
         assert box.read("30s") == [list(range(8))]
+
+
+@pytest.mark.parametrize("how", ["directly", "transaction"])
+@pytest.mark.parametrize(("first", "second"), [("id", "signature"), ("signature", "id"), ("id", "id")])
+def test_a_signal_follows_a_row_with_either_address(box, kit, how, first, second):
+    entity, table = box.define(until_the_end), Table(kit, lambda: None)
+    addresses = {"signature": entity, "id": entity.delay().id}
+    with table.installed():
+        send(box.outbox, how, addresses[second], [0])
+        box.read()
+        with table.transaction() as session:
+            box.outbox.signal(addresses[first], "add", 1, session=session)
+        kit.advance(timedelta(seconds=1))
+        send(box.outbox, how, addresses[second], [2])
+        assert box.read() == [[0]]
+        table.relay()
+        assert box.read("5s") == [[0, 1, 2]]

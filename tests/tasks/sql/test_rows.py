@@ -48,6 +48,7 @@ FULL = replace(
 ONLY_IN_MONGODB = {"awaits_key", "is_staged", "expected", "calls_seen"}
 NOT_CARRIED = {
     "signal",  # It is given to a call only when that is stored in MongoDB.
+    "waiting_signal",  # The relay reads it from the message.
     "may_exist",  # Any row may be moved twice.
     "follows",  # A follow-on is stored with an outcome, in MongoDB.
     "lasting_permit",  # Only a follow-on has this.
