@@ -201,8 +201,8 @@ class History:
         unread = [(signal, call) for call, ended in calls.items() for signal in ended["unread"]]
         for signal, call in unread:
             sent = self.first_sent.get(signal)
-            # A crash can leave a copy of a signal in an ended call, and the signal itself in a cancelled one.
-            is_copy = sent and not sent["to"] and (signal in read or signal in self.kept["signals"])
+            # A crash can leave a copy of a failed signal in an ended call, and the signal itself in a cancelled one.
+            is_copy = sent and not sent["to"] and signal in self.kept["signals"]
             is_stranded = (is_copy or call in self.stops) and self.has_crashed_after(call)
             if sent is None or (not is_stranded and (signal in read or unread.count((signal, call)) > 1)):
                 yield f"{signal} is shown as unread, although it was read, refused or shown already"

@@ -45,8 +45,7 @@ class Senders:
             self.driver.kit.advance(timedelta(milliseconds=3))
         began = len(self.ledger.read())
         attempt = {"signal": signal, "name": name, "to": to, "how": how, "began": began, "group": group or began}
-        rows = [one for one in self.sent if any(has_signal(row, one) for _id, row, _at in self.driver.table.rows)]
-        self.ledger.write("sending", rows=rows, **attempt)
+        self.ledger.write("sending", **attempt)
         return attempt
 
     def recipient(self):
