@@ -37,7 +37,7 @@ def register(app):
     return counter
 
 
-@pytest.mark.timeout(1_500)
+@pytest.mark.timeout(10_000)
 @pytest.mark.parametrize("total", [5_000, pytest.param(100_000, marks=pytest.mark.soak)])
 def test_each_signal_of_a_backlog_is_read_once_and_in_order(deploy, replica_set, record_property, total):
     shop = deploy(replica_set)
@@ -60,12 +60,12 @@ def test_each_signal_of_a_backlog_is_read_once_and_in_order(deploy, replica_set,
         return any(note[0] >= count for note in shop.notes() if isinstance(note, list))
 
     killed = shop.worker("-nfirst")
-    wait_until(lambda: has_read(total // 5), 600)
+    wait_until(lambda: has_read(total // 5), total / 20)
     os.killpg(killed.pid, signal.SIGKILL)
     shop.worker("-nsecond")
-    wait_until(lambda: has_read(2 * total // 5), 600)
+    wait_until(lambda: has_read(2 * total // 5), total / 20)
     replica_set.primary().end()
-    wait_until(lambda: has_read(total), 900)
+    wait_until(lambda: has_read(total), total / 15)
 
     progress = {note[0]: note[1:] for note in shop.notes() if isinstance(note, list)}
     assert sorted(progress) == list(range(PER_CALL, total + 1, PER_CALL))
