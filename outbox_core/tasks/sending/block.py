@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -44,6 +45,15 @@ if TYPE_CHECKING:
 
 current_batch: ContextVar[TaskBlock | None] = ContextVar("outbox_batch", default=None)
 
+_plain_batches: ContextVar[tuple[TaskBlock, ...]] = ContextVar("outbox_plain_batches", default=())
+"""The enclosing batches without a transaction. Unlike `current_batch`, a step or `outside_transaction` keeps them."""
+
+
+def flush_enclosing_signals() -> None:
+    """Store the signals that the enclosing batches without a transaction have buffered, so that none is overtaken."""
+    for batch in _plain_batches.get():
+        batch.flush_signals()
+
 
 class TaskBlock:
     """The context manager of `Outbox.using` and `Outbox.batch`.
@@ -69,6 +79,8 @@ class TaskBlock:
         self._deferred = AsyncExitStack()
         self._awaits = True
         self._has_signals = False
+        self._writing = threading.RLock()
+        """Keeps the writes in order, because threads with a copy of the context can each make one."""
         self._outer: TaskBlock | None = None
         self.recipients: dict[object, Allowance] = {}
         """The tasks and entities that the block has signalled; see `tasks/signals/batching.py`."""
@@ -122,7 +134,6 @@ class TaskBlock:
             self._outer.flush_signals()
         if self._open and self._has_signals:
             self._flush(self._within)
-            self._has_signals = bool(self._work)
 
     @property
     def is_stored(self) -> bool:
@@ -135,8 +146,11 @@ class TaskBlock:
             self._flush(self._within)
 
     def _flush(self, within: object) -> None:
-        if not self._work:
-            return
+        with self._writing:
+            if self._work:
+                self._write_all(within)
+
+    def _write_all(self, within: object) -> None:
         with self._noting_refusal(), failing_last(self._outbox.runtime.checks):
             while self._work:
                 # Threads with a copy of the context may be adding calls.
@@ -171,6 +185,8 @@ class TaskBlock:
         if (self._buffered or self._awaited) and not is_sql_transaction(self._within):
             self._open, self._outer = True, current_batch.get()
             self._stack.enter_context(assigned(current_batch, self))
+            if self._within is None:
+                self._stack.enter_context(assigned(_plain_batches, (*_plain_batches.get(), self)))
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         with self._close(kind):

@@ -27,7 +27,7 @@ from outbox_core.errors import (
 )
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.outbox_base import OutboxBase
-from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.sending.block import current_batch, flush_enclosing_signals
 from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.sending.storing import enqueue_tasks
@@ -51,7 +51,7 @@ from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from datetime import timedelta
 
     from outbox_core.engine.model.effect import Effect, NewTask
@@ -63,6 +63,12 @@ class Asking:
 
     may_repeat: bool
     sending: Sending | None = None
+
+
+def _after_batches(rows: Iterable[str]) -> Iterable[str]:
+    """Return the rows of a signal, once the relay can no longer put it ahead of buffered ones."""
+    flush_enclosing_signals()
+    return rows
 
 
 class SignalMethods(OutboxBase):
@@ -147,7 +153,10 @@ class SignalMethods(OutboxBase):
     ) -> bool | None:
         if self._has_sql_calls or is_sql_transaction(within):
             delivery = entity_delivery(call, unique_of(call).key, signal, self.runtime.entropy.token())
-            rows = partial(encode_calls, [delivery])
+
+            def rows() -> Iterable[str]:
+                return _after_batches(encode_calls([delivery]))
+
             if self._stored_in_sql(within, rows):
                 return None
             texts = texts_of_keys([call, delivery])
@@ -156,6 +165,7 @@ class SignalMethods(OutboxBase):
             else:  # A MongoDB transaction cannot add a row.
                 is_in_sql = False if self._rows_wait(texts) is False else None
             if is_in_sql is None:
+                flush_enclosing_signals()
                 enqueue_tasks(self.store, self.runtime, [awaiting_relay(delivery)], within)
             if is_in_sql is not False:
                 return None
@@ -163,11 +173,15 @@ class SignalMethods(OutboxBase):
 
     def _store_signal(self, sent: SqlSignal, within: object, sending: Callable[[], Sending]) -> bool | None:
         store_batched(sent.task_id)
-        if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
+
+        def rows() -> Iterable[str]:
+            return _after_batches([encode_signal(sent)])
+
+        if self._stored_in_sql(within, rows):
             return None
         searched = tenants_to_search(sent.task_id, sent.tenant_id)
         texts = list(dict.fromkeys(text for tenant_id in searched for text in texts_about(sent.task_id, tenant_id)))
-        if within is None and self._stored_behind_rows(texts, lambda: [encode_signal(sent)]):
+        if within is None and self._stored_behind_rows(texts, rows):
             return None
         send = partial(send_to_task, sending(), sent.tenant_id, sent.task_id)
         try:

@@ -27,7 +27,7 @@ from outbox_core.engine.workflows.signal_lines import (
     line_of_entity,
 )
 from outbox_core.errors import OutboxError, TransientError
-from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.sending.block import current_batch, flush_enclosing_signals
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.signals.buffered import Allowance, BatchedSignal
 from outbox_core.tasks.signals.delivering import delivery_to, find_recipient, is_vacant, require_unfinished, room_for
@@ -60,6 +60,7 @@ def _send(
 ) -> bool | None:
     batch = current_batch.get()
     if batch is None:
+        flush_enclosing_signals()
         return send_now()
     key = (sending.store, current_tenant.get(), *whom)
     signal, known = sending.signal, batch.recipients.get(key)
@@ -69,7 +70,8 @@ def _send(
         signal_ids.add(signal.signal_id)
     if may_wait and _buffered(batch, key, sending, call):
         return None
-    batch.flush_signals()  # It may be for the same task as one of them.
+    flush_enclosing_signals()  # It may be for the same task as one of them.
+    batch.flush_signals()
     outcome = send_now()
     if sending.tenant_id:
         batch.recipients[key] = Allowance(sending.tenant_id, sending.task_id if call is None else "", signal_ids)
