@@ -261,7 +261,9 @@ class _Question:
         ended = self._outbox.tenant(self._tenant or "").effects.recipient(self._task_id, signal_id=self._signal_id)
         if isinstance(self._target, str) or ended is None or ended.holds_signal or ended.revoked or ended.is_erased:
             error = CallEndedError(f"task {self._task_id} has ended without replying")
-            error.was_delivered = ended is None or ended.has_signal or ended.is_erased
+            # An entity's call is followed only if it has had the signal, which leaves it when it is cancelled.
+            is_entity = not isinstance(self._target, str)
+            error.was_delivered = is_entity or ended is None or ended.has_signal or ended.is_erased
             raise error
         self._left_by, self._task_id, self._delivery_id, self._is_found = self._task_id, "", "", False
         return self._read(fetched)
