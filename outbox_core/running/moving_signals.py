@@ -136,7 +136,7 @@ class _Mover:
         if not first.signal.name:
             self._finish(page, InvalidInputError("the call is damaged, so its signal cannot be read"))
         elif self._entity.refuses(first):
-            text = unread_error(self._entity.last_id, first.signal, "was cancelled before it had read")
+            text = unread_error(self._entity.last_id, first.signal, "was cancelled before it had finished with")
             self._finish(page, CallEndedError(text), self._entity.last_id)
         elif first.task_id:
             return self._move_to_task(page, is_all=is_all)

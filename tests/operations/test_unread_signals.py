@@ -120,7 +120,9 @@ def test_each_way_to_stop_a_call_keeps_its_signals_as_failed_calls(box, timed, k
         kit.run_for("1s")
     ENDS[end](box, task_id)
     kit.run_for("50s")
-    assert [f"task {task_id} was cancelled before it had read" in one.error for one in box.failed()] == [True] * 9
+    assert [f"task {task_id} was cancelled before it had finished with" in one.error for one in box.failed()] == [
+        True
+    ] * 9
     box.before = carry_on
     box.send(["later"])
     box.change("retry")

@@ -171,7 +171,7 @@ def left_signals(task: StoredEffect, workflow: Workflow, seen: Container[int], b
         call = entity_delivery(like, task.unique_key, signal, delivery_id, left_by=task.task_id)
         error = ""
         if task.was_cancelled:
-            error = unread_error(task.task_id, signal, "was cancelled before it had read")
+            error = unread_error(task.task_id, signal, "was cancelled before it had finished with")
         elif at in seen and not workflow.has_read_signal:
             error = unread_error(task.task_id, signal, "has ended without reading any signal, such as")
         position = offset + (min(before or by_time, by_time) if error else min(before, 0))
