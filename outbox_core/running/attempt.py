@@ -338,6 +338,8 @@ class Attempt:
         if task.outbox_async:
             self._worker.lifespan.enter()
         self._check = StopCheck(self.run.runtime.clock, hard, soft, self._revocation_check())
+        self.run.time_limit = min(filter(None, (hard, soft)), default=None)
+        self.run.is_crowded = self._worker.is_crowded
         # A lingering run takes on further signals, whose work would otherwise have had a new time limit or permit.
         if not (hard or soft or self.run.effect.queue.key or self.run.limits.tenant_slots):
             self.run.may_linger = self._worker.has_room

@@ -51,3 +51,7 @@ class WorkerState:
     def has_room(self) -> bool:
         """Return whether no work waits for a process. It is False outside a worker, as in the test kit."""
         return self._room is not None and self._room[0] == 1 and not self.is_leaving()
+
+    def is_crowded(self) -> bool:
+        """Return whether work may be waiting for a process. It is False outside a worker."""
+        return self._room is not None and self._room[0] == 0

@@ -237,6 +237,10 @@ class ClaimedTask:
         """Whether the worker's pool enforces the time limits."""
         self.may_linger: Callable[[], bool] = lambda: False
         """Says whether the run may keep its process while it waits for a signal; see `workflows/lingering.py`."""
+        self.is_crowded: Callable[[], bool] = lambda: False
+        """Says whether other work may be waiting for the run's process; see `workflows/turns.py`."""
+        self.time_limit: timedelta | None = None
+        """The shorter of its hard and soft limits."""
         self.now = job.now
         """Estimates the server time."""
         self.limits = runtime.limits

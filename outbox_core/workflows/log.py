@@ -41,6 +41,7 @@ from outbox_core.workflows.progress import Progress
 from outbox_core.workflows.retries import Retries
 from outbox_core.workflows.table import StepTable
 from outbox_core.workflows.time_limit import repairing_connections, with_time_limit
+from outbox_core.workflows.turns import Turn
 from outbox_core.workflows.undos import Undos
 from outbox_core.workflows.writer import StepWriter
 
@@ -110,6 +111,7 @@ class StepLog:
         self.path_checks = self._path_checks_class(task, run, gate, findings, table, sent, self.writer)
         self.branch_order = BranchOrder(gate, table, self.path_checks)
         self.lingering = Lingering(run, gate, table, self.writer)
+        self.turn = Turn(run, gate, path)
 
     # Beginning and ending a step
 

@@ -90,6 +90,7 @@ def _await_signal(
     has_deadline = not takes_late and (isinstance(timeout, datetime) or not (is_new or step.until == step.began))
     take = partial(log.table.take_signal, step, names, step.until if has_deadline else None)
     if taken := take() or log.lingering.wait(take, step.until):
+        log.turn.before_signal()
         log.writer.require_room(taken)
         return log.writer.record_taken(taken)
     now = log.now()
