@@ -96,6 +96,6 @@ def register_late_tasks(app, options):
 
 def prepared(shop):
     with (shop.folder / "tasks.py").open("a") as module:
-        module.write("from tests.tasks.steps import limited\nlimited.register(app)\n")
+        module.write("from tests.workflows import limited\nlimited.register(app)\n")
     register(shop.app)
     return shop

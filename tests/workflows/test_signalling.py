@@ -14,7 +14,6 @@ from outbox_core import EffectNotFoundError, InvalidInputError, StepTimeoutError
 from outbox_core.common.limits import Limits
 from outbox_core.engine.store.announcing import Announcing, Inserted
 from outbox_core.engine.workflows.store.inbox_mongo import Inboxes
-from outbox_core.engine.workflows.store.steps_mongo import StepWrites
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.testing import OutboxTest
 from tests.tasks.canvas.shop import OPERATOR
@@ -202,14 +201,14 @@ def test_the_threads_of_a_process_do_not_race_to_signal_a_task(app, kit, monkeyp
 
 
 def test_a_stalled_sender_does_not_stop_the_other_threads(app, monkeypatch):
-    deliver = StepWrites.deliver
+    deliver = Inboxes.deliver
 
     def after_another_thread(*args):
-        monkeypatch.setattr(StepWrites, "deliver", deliver)
+        monkeypatch.setattr(Inboxes, "deliver", deliver)
         assert senders.submit(app.outbox.signal, result.id, "item", "other").result(timeout=30)
         return deliver(*args)
 
-    monkeypatch.setattr(StepWrites, "deliver", after_another_thread)
+    monkeypatch.setattr(Inboxes, "deliver", after_another_thread)
     with ThreadPoolExecutor(1) as senders, OutboxTest(app=app, limits=Limits(op_timeout=timedelta(seconds=0.4))) as kit:
         result = collector(Flows(app), 2).delay()
         assert app.outbox.signal(result.id, "item", "stalled")

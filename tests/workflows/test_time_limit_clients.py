@@ -52,7 +52,7 @@ def sleeping_queries(postgres):
 def test_the_step_ends_and_the_next_one_can_use_the_client(deploy, mongo_server, postgres, http_url, pool):
     shop = deploy()
     with (shop.folder / "tasks.py").open("a") as module:
-        module.write("from tests.tasks.steps import clients\nclients.register(app)\n")
+        module.write("from tests.workflows import clients\nclients.register(app)\n")
         module.write(f"clients.configure_django({urlsplit(postgres.url).port})\n")
     clients.register(shop.app)
     shop.database["rows"].insert_one({"_id": 1})
