@@ -316,7 +316,21 @@ class _Mover:
         keys = [route_key(recipient.tenant_id, self._unique_key, one.signal.signal_id) for one in page]
         expected = {key: one.left_by for key, one in zip(reversed(keys), reversed(page), strict=True)}
         routes = self._store.part(MongoResults).swap(expected, recipient.task_id, DONE_TTL)
+        other_id = next((routes[key] for key in keys if routes[key] != recipient.task_id), "")
+        if other_id and (missed := self._missed_by(other_id, page)):
+            stale = {key: other_id for key, one in zip(keys, page, strict=True) if one.signal.signal_id in missed}
+            routes = {**routes, **self._store.part(MongoResults).swap(stale, recipient.task_id, DONE_TTL)}
         return list(page[: len(list(takewhile(lambda key: routes[key] == recipient.task_id, keys)))])
+
+    def _missed_by(self, task_id: str, page: Sequence[WaitingSignal]) -> set[str]:
+        """Return the ids of the signals that a call lacks, if it has ended, as it may just after their routing."""
+        earlier = self._effects.recipient(task_id)
+        if earlier is None or not earlier.has_ended:
+            return set()
+        workflow = self._workflow(earlier)
+        if workflow.received != earlier.received:
+            return set()
+        return {one.signal.signal_id for one in self._without_repeats(earlier, workflow, page)[0]}
 
     def _finish(self, signals: Sequence[WaitingSignal], error: Exception | None = None, task_id: str = "") -> None:
         """End the calls of signals. Raises the `error` if the holder's own is among them."""
