@@ -88,7 +88,8 @@ def _await_signal(
     step = replace(step, signal_names=())
     # A wait whose time is counted from now, or that only looks, takes every signal that its run can see.
     has_deadline = not takes_late and (isinstance(timeout, datetime) or not (is_new or step.until == step.began))
-    take = partial(log.table.take_signal, step, names, step.until if has_deadline else None)
+    deadline = step.until if has_deadline else None
+    take = partial(log.table.take_signal, step, names, deadline)
     if taken := take() or log.lingering.wait(take, step.until):
         log.turn.before_signal()
         log.writer.require_room(taken)
@@ -98,11 +99,12 @@ def _await_signal(
         return replace(step, until=min(step.until or now, now))
     if step.until is None or step.until > now:
         _suspend(log, step, names, step.until or now + FOREVER)
-    # Closing would turn the waiting signals of other names into failed calls, so it lets them into the window first.
-    is_closing = takes_late and step.kind is StepKind.RECEIVE and not log.table.workflow.has_line
-    if _may_have_unseen_signal(
-        log, now - step.until, () if is_closing else names, step.until if has_deadline else None
-    ):
+    searched = names
+    if log.table.workflow.has_line:  # A late signal does not pass a full window.
+        deadline = deadline or step.receives_until
+    elif takes_late and step.kind is StepKind.RECEIVE:  # Closing would fail the waiting signals of other names.
+        searched = ()
+    if _may_have_unseen_signal(log, now - step.until, searched, deadline):
         _suspend(log, step, names, now + _DELIVERY_CHECK)
     return step
 
