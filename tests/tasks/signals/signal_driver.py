@@ -145,7 +145,9 @@ class SignalDriver(KitDriver):
         """Note that a call waits for a signal, although the worker is idle and no signal is about to move."""
         pending = [row for row in self.rows() if row["bot_id"] in _DELIVERIES and row["state"] == "pending"]
         is_moving = self.table.rows or any(row["not_before"] < self.kit.now + _SOON for row in pending)
-        if (row := self.waiting_call()) and not is_moving:
+        # A sender can commit during the worker's last command. The flag leads its next poll to the signal.
+        is_new = any(row["bot_id"] in _DELIVERIES and row.get("key_changed") for row in self.rows())
+        if (row := self.waiting_call()) and not (is_moving or is_new):
             self.ledger.write("waiting", call=row["event_id"])
 
     def explanation(self, call):
