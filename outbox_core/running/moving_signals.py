@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.outcomes import Suspended
-from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, WaitingSignal, unread_error
+from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, WaitingSignal, line_of_task, unread_error
 from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Wait, Workflow
 from outbox_core.engine.workflows.store.inbox_mongo import Entity
 from outbox_core.errors import CallEndedError, DefinitiveError, EffectNotFoundError, InvalidInputError
@@ -216,6 +216,10 @@ class _Mover:
         if page[0].left_by:
             capacity = min(capacity, _FIRST_PAGE + recipient.received - recipient.signals)
         fitting = page[: min(recipient.fitting([one.signal for one in page]), max(0, capacity - recipient.signals))]
+        own_line = line_of_task(recipient.task_id)
+        if self._unique_key and not recipient.has_ended and self._effects.waiting_signals(own_line, 1)[0]:
+            fitting = []  # The signals in the call's own line are older.
+            awaited = {} if awaited and self._effects.waiting_signals(own_line, 1, awaited)[0] else awaited
         # Each write rewrites the window, so a task that is still reading gets its next signals in large pages.
         is_half_empty = 2 * recipient.signals <= capacity and 2 * recipient.size <= MAX_SIGNAL_BYTES
         is_all = is_all and len(fitting) == len(page)

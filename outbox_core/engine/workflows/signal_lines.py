@@ -5,7 +5,8 @@ under an ordering key of its recipient. These calls are the recipient's *line*. 
 direct sender joins the line if that is not empty or the window is full. Only the holder of the key runs, and it moves
 a page of the line into the window; see `running/moving_signals.py`.
 
-An entity has one line for all its calls, so that signals to its signature and to its id keep their order.
+An entity has one line for all its calls, so that signals to its signature and to its id keep their order. A call's
+own line has only the signals that were sent before it was known to be an entity's, and so goes first.
 """
 
 from __future__ import annotations

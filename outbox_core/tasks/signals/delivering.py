@@ -182,7 +182,8 @@ class Sending:
         line = line_of_entity(key)
         if self.task_id:  # The last try may have written it there, and that call may have ended since.
             reroute(self.store, call, self.signal.signal_id, "", self.task_id)
-        running = recipient = tenant.effects.entity(key, self._known_id).call
+        known = self.store.part(_KnownRecipients).get((call.tenant_id, line))
+        running = recipient = tenant.effects.entity(key, self._known_id, known.task_id if known else "").call
         if running and running.holds_signal:
             return self._repeated(tenant, running)
         awaits_relay = running is not None and self.follows_rows(running)
@@ -219,7 +220,7 @@ class Sending:
 
         if not self._written(recipient, write):
             raise ContentionError(f"task {recipient.task_id} changed while a signal was being stored")
-        if is_new and whom:
+        if whom:
             known = self.store.part(_KnownRecipients)
             if len(known) >= _MAX_KNOWN:
                 known.clear()

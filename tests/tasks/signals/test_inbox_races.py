@@ -1,5 +1,6 @@
 """Orders of events in which the seeded model of signals has found a fault."""
 
+import asyncio
 from contextvars import Context
 from datetime import timedelta
 
@@ -115,3 +116,20 @@ def test_a_signal_follows_a_row_with_either_address(box, kit, how, first, second
         assert box.read() == [[0]]
         table.relay()
         assert box.read("5s") == [[0, 1, 2]]
+
+
+@pytest.mark.parametrize("how", ["directly", "batch", "transaction"])
+def test_signals_follow_those_that_were_sent_to_the_id_before_the_call_was_stored(box, how):
+    entity = box.define(until_the_end)
+
+    async def start():
+        async with box.outbox.batch():
+            task_id = entity.delay().id
+            for value in range(9):
+                await box.outbox.asignal(task_id, "add", value)
+        return task_id
+
+    task_id = asyncio.run(start())
+    send(box.outbox, how, entity, [9, 10])
+    send(box.outbox, how, task_id, [11])
+    assert box.read("5s") == [list(range(12))]

@@ -5,6 +5,7 @@ A sender has no claim. Its write instead depends on the task's `received` count,
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import join_key, task_key
@@ -85,13 +86,14 @@ class Inboxes(UniqueKeys):
         """
         return self._recipient(self._task(task_id) | NOT_RELAYED, [line_of_task(task_id)], signal_id, transaction)
 
-    def entity(self, unique_key: str, signal_id: str = "") -> Entity:
-        """Like `recipient`, for a signature. One command finds a call that is unfinished."""
+    def entity(self, unique_key: str, signal_id: str = "", likely_id: str = "") -> Entity:
+        """Like `recipient`, for a signature. One command finds an unfinished call that has the `likely_id`."""
         own = {"tenant_id": self._tenant, "unique_key": {"$in": [unique_key], "$gt": ""}, "revoked": {"$ne": True}}
         unfinished = {"state": {"$in": [state.value for state in UNFINISHED]}}
         for terms in (unfinished, {"state": State.FAILED.value, "undone_by": None}):
-            if call := self._recipient(own | terms, [], signal_id, None):
-                return Entity(call)
+            if call := self._recipient(own | terms, [line_of_task(likely_id)], signal_id, None):
+                is_known = call.is_line_busy or call.task_id == likely_id
+                return Entity(call if is_known else replace(call, is_line_busy=not self.are_lines_empty(call)))
         key = {"_id": {"$in": [join_key(self._tenant, unique_key)]}, "tenant_id": self._tenant}
         keys = self._database[UNIQUE_KEYS].with_options(codec_options=TOLERANT, read_concern=LOCAL)
         with translated():
@@ -138,7 +140,7 @@ class Inboxes(UniqueKeys):
         if signal_id and not names and has_receipts(task):
             names = list(self.signal_receipts(stored.task_id, [signal_id]).values())
         busy_lines = [one["ordering_key"] for one in (*task["blocked"], *task["holder"])]
-        own_line = line_of_entity(stored.unique_key) if task.get(UNTIL_FINISHED) else line_of_task(stored.task_id)
+        of_entity = line_of_entity(stored.unique_key)
         return Recipient(
             tenant_id=self._tenant,
             task_id=stored.task_id,
@@ -149,7 +151,7 @@ class Inboxes(UniqueKeys):
             received=received,
             signals=task["unread"]["count"],
             size=task["unread"]["bytes"],
-            line=min(busy_lines, default=own_line),
+            line=of_entity if task.get(UNTIL_FINISHED) or of_entity in busy_lines else line_of_task(stored.task_id),
             is_line_busy=bool(busy_lines),
             unique_key=stored.unique_key,
             updated_at=stored.updated_at,

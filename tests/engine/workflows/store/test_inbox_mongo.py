@@ -111,7 +111,8 @@ def test_a_line_is_busy_until_its_last_signal_has_moved(harness, effects, line):
     assert not effects.recipient("flow").is_line_busy
     effects.enqueue([delivery_call("acme", "flow", "", Signal("a", "item", "1"), line)])
     for _state in ("blocked", "holder"):
-        assert (effects.recipient("flow").is_line_busy, effects.recipient("flow").line) == (True, line)
+        assert (effects.recipient("flow").is_line_busy, effects.recipient("flow").line) == (True, line_of_entity("key"))
+        assert [effects.entity("key", "", likely_id).call.is_line_busy for likely_id in ("", "flow")] == [True, True]
         effects.unblock()
     effects.finish_signals(line, effects.waiting_signals(line, 1)[0])
     assert (effects.recipient("flow").is_line_busy, effects.recipient("flow").line) == (False, line_of_entity("key"))
