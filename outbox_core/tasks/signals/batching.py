@@ -89,6 +89,8 @@ def _buffered(batch: TaskBlock, key: object, sending: Sending, call: NewTask | N
             known = _look(sending, known, call)
         except OutboxError:  # Sending it at once retries, and knows a repetition, which is not refused.
             return False
+    if known.recipient and sending.follows_rows(known.recipient):
+        return False
     batch.recipients[key] = known._replace(room=known.room.minus(Amount(1, signal.value_size)))
     return batch.add_signal(BatchedSignal(signal, known, call, sending.may_repeat))
 
