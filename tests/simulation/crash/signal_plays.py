@@ -148,6 +148,20 @@ def _signal_entity(scene, actor):
             _run(scene, actor)
 
 
+def _signal_without_ids(scene, actor):
+    """The third finds the call that the sender remembers from the second."""
+    with assigned(_actor, actor):
+        for value in range(3):
+            app.outbox.signal(entity.s(), "item", value, tenant=scene.tenant)
+            _note("accepted", value)
+
+
+def _accepted_are_handled(scene):
+    handled = [value for value, _task_id in dict.fromkeys(_noted(scene, "handled"))]
+    if handled != list(range(len(handled))) or len(handled) < len(_noted(scene, "accepted")):
+        yield f"{_noted(scene, 'accepted')} were accepted, but {handled} were handled"
+
+
 def _signal_entity_in_transaction(scene):
     actor = scene.actor("earlier")
 
@@ -201,7 +215,12 @@ OF_SIGNALS = (
         _remembers("x", children=1),
         promise="T13",
     ),
-    _play("signal to an entity", lambda _: None, _each_is_handled_by_one_call, _signal_entity, **_SENT),
+    _play(
+        "signal to an entity", lambda _: None, _each_is_handled_by_one_call, _signal_entity, recover=_unblock, **_SENT
+    ),
+    _play(
+        "signals to a known entity", lambda _: None, _accepted_are_handled, _signal_without_ids, "T13", recover=_unblock
+    ),
     _play(
         "delivery to an entity",
         _signal_entity_in_transaction,
