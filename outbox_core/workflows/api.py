@@ -207,7 +207,7 @@ class Steps(_Steps):
             if step.has_result:
                 return log.result(step)
             _require_function(step, function)
-            log.before_work(shares_write=True)
+            log.before_work()
             with log.running(step):
                 value = log.limited(step, function)(*args, **kwargs)
                 if inspect.iscoroutine(value):

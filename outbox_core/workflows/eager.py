@@ -67,7 +67,7 @@ class EagerLog:
                 table.note_moved(list(table.in_document), ())  # There is no document that could become full.
             gate.leave(kind)
 
-    def before_work(self, *, shares_write: bool = False) -> None:  # noqa: ARG002 - as in `StepLog`
+    def before_work(self) -> None:
         """Refuse further work if the task has too many results."""
         self.table.require_results_fit()
 

@@ -245,12 +245,12 @@ class StepLog:
     def before_work(self, *, shares_write: bool = False) -> None:
         """Prepare to call a step's function or to start its tasks, or leave that to another worker.
 
-        With `shares_write`, the waits that have just taken signals are written with the step's result.
+        The waits that have just taken signals are written first. If the run were killed in the function, their signals
+        would count as unread, and could be handled again. A step that does nothing but write `shares_write` with them.
         """
         self.table.require_results_fit()
         self.writer.flush()
-        # If the run is killed and the call undone, the signal must count as read, or the next call would handle it too.
-        if self.writer.taken and (self.undos.has_any or not shares_write):
+        if self.writer.taken and not shares_write:
             self.writer.store_taken()
         if self._is_leaving():
             self.gate.requeue()

@@ -1,8 +1,8 @@
 """The fenced writes of a run: its steps, undos and pages, and the records of its calls outside steps.
 
-A wait that finds its signal is written together with the next step, such as its reply. Until then the signal stays in
-the inbox as the oldest of its names, so a run that follows a crash takes it again. The wait is written sooner if
-something else comes to depend on it: its time, a call outside steps, an undo, a page, or the end of the run.
+A wait that finds its signal is written together with the next reply or wait. Until then the signal stays in the inbox as
+the oldest of its names, so a run that follows a crash takes it again. The wait is written sooner if something else comes
+to depend on it: a step's function, its time, a call outside steps, an undo, a page, or the end of the run.
 """
 
 from __future__ import annotations

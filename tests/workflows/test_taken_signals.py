@@ -57,7 +57,7 @@ def result(service):
     return service.task.AsyncResult("one").get(1)
 
 
-def test_a_wait_is_written_with_the_reply_the_step_or_the_wait_that_follows(flows, writes):
+def test_a_wait_is_written_with_the_reply_or_the_wait_that_follows(flows, writes):
     def code(step):
         step.reply(step.receive("next", "add"), "done")
         step.run("save", int, step.wait_for("add"))
@@ -67,7 +67,7 @@ def test_a_wait_is_written_with_the_reply_the_step_or_the_wait_that_follows(flow
 
     service = Service(flows)
     start_with_signals(service, code, 4)
-    assert (writes, unread(service), service.row.open_wait.label) == ([[0, 1], [2, 3], [4, 5, 6]], [], "next #4")
+    assert (writes, unread(service), service.row.open_wait.label) == ([[0, 1], [2], [3], [4, 5, 6]], [], "next #4")
 
 
 @pytest.mark.parametrize("method", ["receive", "wait_for"])
@@ -82,7 +82,7 @@ def test_many_waiting_signals_take_few_writes(service, writes, method):
 
 USES = {
     "time": lambda _service, step, _child: step.now(),
-    "time in a step": lambda service, step, _child: step.run("work", lambda: step.now() and unread(service)),
+    "function": lambda service, step, _child: step.run("work", unread, service),
     "call outside steps": lambda _service, _step, child: child.delay(),
     "undo": lambda _service, step, child: step.add_undo("work", child.si()),
     "transaction": lambda service, step, _child: step.transaction("work", lambda _: unread(service)),
@@ -99,16 +99,6 @@ def test_a_wait_is_stored_before_anything_else_depends_on_it(service, child, use
 
     start_with_signals(service, code)
     assert result(service) == [[0], []]
-
-
-def test_a_call_with_an_undo_stores_its_wait_before_a_function_runs(service, child):
-    def code(step):
-        step.add_undo("work", child.si())
-        step.receive("next", "add")
-        return step.run("work", unread, service)
-
-    start_with_signals(service, code)
-    assert result(service) == []
 
 
 def test_a_run_with_output_stores_its_wait_at_once(service):
