@@ -95,6 +95,7 @@ if TYPE_CHECKING:
     from outbox_core.telemetry.metrics import Overview as Overview
     from outbox_core.worker.celery.install import install as install
     from outbox_core.worker.lifecycle_consumer import LifecycleConsumer as LifecycleConsumer
+    from outbox_core.workflows.started import Call as Call
 
 _EXPORTS = {
     "boards.api": "Boards",
@@ -145,6 +146,7 @@ _EXPORTS = {
     "telemetry.metrics": "Overview",
     "worker.celery.install": "install",
     "worker.lifecycle_consumer": "LifecycleConsumer",
+    "workflows.started": "Call",
 }
 _MODULE_BY_NAME = {name: f"outbox_core.{module}" for module, names in _EXPORTS.items() for name in names.split()}
 

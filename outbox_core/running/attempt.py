@@ -69,6 +69,7 @@ from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.uses import failing_if_refused, forget_uses, raise_refusal
 from outbox_core.tasks.task import around_body, outbox_of
+from outbox_core.workflows.calling import await_open_calls
 from outbox_core.workflows.log import StepLog
 from outbox_core.workflows.sending import is_pausing
 from outbox_core.workflows.undos import require_heir
@@ -578,6 +579,7 @@ class Attempt:
         """Replace the task, unless a `run_once` or its steps refuse that. Raises Ignore."""
         raise_refusal(self.run.effect)
         if self._steps.log is not None:
+            await_open_calls(self._steps.log)
             self._steps.log.before_replacing(replacement)
         elif workflow := self.run.call.workflow:
             require_heir(self.task.app, workflow.undos.values(), replacement)

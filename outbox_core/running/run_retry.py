@@ -113,6 +113,7 @@ class RunRetry:
         self._note_other_arguments(call)
         has_pages = self._run.effect.queue.is_paged if log is None else log.writer.has_pages
         queue = str(replace(StoredQueue.parse(call.queue), is_paged=True)) if has_pages else call.queue
+        self._steps.has_retry = True
         self.call = replace(call, queue=queue, key=None, new_arguments=self._new_arguments, chunks=())
 
     def _note_other_arguments(self, call: NewTask) -> None:

@@ -22,6 +22,7 @@ from outbox_core.tasks.internals import wrap_inside_autoretry
 from outbox_core.tasks.output.writing import RunOutput
 from outbox_core.tasks.sql.uses import refusal_of
 from outbox_core.tasks.threads import current_origin
+from outbox_core.workflows.calling import await_open_calls
 from outbox_core.workflows.gate import Suspension
 from outbox_core.workflows.sending import send_once
 from outbox_core.workflows.sent import SentCalls, digest_of
@@ -63,6 +64,8 @@ class RunSteps:
         """The error with which the function has ended, if `autoretry_for` must not retry it."""
         self.is_sending_own_retry = False
         """Whether `retry` is being called for steps with their own options, so that the task's limit does not apply."""
+        self.has_retry = False
+        """Whether the body has called `retry`, which need not raise."""
         wrap_inside_autoretry(task, partial(_surrounded, task))
 
     def open(self) -> StepLog:
@@ -92,7 +95,7 @@ class RunSteps:
         log = self.log
         if log is None:
             workflow = self._run.call.workflow
-            return None if workflow and any(step.has_result for step in workflow.steps.values()) else 0
+            return None if workflow and any(step.is_finished for step in workflow.steps.values()) else 0
         path = log.table.path
         has_caught_up = log.writer.has_progressed or (path.expected is None and path.has_passed_finished_steps())
         return log.table.passed if has_caught_up and log.gate.stopped is None else None
@@ -108,6 +111,8 @@ class RunSteps:
                 self.log.retries.is_inside_autoretry = True
         try:
             result = function()
+            if self.log is not None and not (self.has_retry or self._state.is_replacing):
+                await_open_calls(self.log)
         except BaseException as ending:  # The function may raise anything after a step has ended its run.
             reraise_shutdown(ending)
             error = self._take_hidden_error()

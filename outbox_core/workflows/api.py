@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
+from celery.result import ResultBase
 from kombu.utils.uuid import uuid
 
 from outbox_core.common.django_threads import orm_executor
@@ -22,6 +23,7 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.run.branches import Branches, current_branches
 from outbox_core.engine.run.event_loop import function_threads, run_coroutine, write_threads
 from outbox_core.engine.workflows.finality import FINALITY, Finality
+from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import StepKind, StoredStep, require_name
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.batched import running_batch
@@ -34,6 +36,7 @@ from outbox_core.workflows.calls import given_by_signature
 from outbox_core.workflows.eager import EagerLog
 from outbox_core.workflows.gate import Suspension
 from outbox_core.workflows.options import StepOptions, step_options
+from outbox_core.workflows.started import Call
 from outbox_core.workflows.transactions import transact_async
 
 if TYPE_CHECKING:
@@ -52,6 +55,8 @@ if TYPE_CHECKING:
     Awaited = Coroutine[Any, Any, Any]
 
 _MAX_PROGRESS_BYTES = 16 * 1024
+_MAX_REVOKED_CHARS = 180
+"""How much of a call's name fits into the name of the step that revokes it."""
 
 
 class StepsWithOptions(NamedTuple):
@@ -66,6 +71,7 @@ class _Steps:
 
     run: Callable[..., Any]
     transaction: Callable[..., Any]
+    _get: Callable[..., Any]
 
     def __init__(self, log: StepLog | EagerLog, options: StepOptions | None = None) -> None:
         self._log = log
@@ -179,8 +185,57 @@ class _Steps:
             raise
         return key, log.arguments(key, given) if given else NO_ARGUMENTS
 
+    def _started(self, step: StoredStep) -> Call[Any]:
+        table = self._log.table
+        table.calls[step.key] = Call(step, self._get, self._revoke)
+        table.open_calls[step.key] = None
+        return table.calls[step.key]
+
+    def _collect(self, key: StepKey, method: str, **options: object) -> None:
+        """Note that the task awaits or revokes a started call, so that its end does not wait for that."""
+        log, attempt = self._log, current_attempt.get()
+        what = f"{method} of call {step_label(*key)!r}"
+        with _never_retried():
+            if attempt is not None and not isinstance(log, EagerLog) and attempt.run is not log.run:
+                raise InvalidInputError(f"{what} is possible only in the run that has got it from `step.start`")
+            self._require_outside_steps(what)
+            for name, value in options.items():
+                if not isinstance(value, bool):
+                    raise InvalidInputError(f"{what}: {name} must be True or False, not {value!r:.80}")
+        log.table.open_calls.pop(key, None)
+
+    def _revoke(self, key: StepKey, *, terminate: bool) -> Any:
+        self._collect(key, "revoke", terminate=terminate)
+        name = f"revoke:{step_label(key[0][:_MAX_REVOKED_CHARS], key[1])}"
+        return self.run(name, lambda: calling.revoke(self._log, key, terminate=terminate))
+
+    def _sources(
+        self, step_name: str, given: object, timeout: object, *, close: bool
+    ) -> tuple[tuple[str, ...], list[StepKey]]:
+        """Return the names of the signals, and the keys of the calls, that a `receive` is given."""
+        names: dict[str, None] = {}
+        calls = []
+        with _never_retried():
+            for one in given if isinstance(given, Iterable) and not isinstance(given, str | ResultBase) else [given]:
+                if not isinstance(one, Call | ResultBase):
+                    names[require_name(one, "a signal's name")] = None
+                elif isinstance(one, Call) and self._log.table.calls.get(key := one._key) is one:  # noqa: SLF001 - not for applications
+                    calls.append(key)
+                else:
+                    raise InvalidInputError(
+                        f"step {step_name!r}: receive takes only calls from this run's `step.start`"
+                    )
+            if not (names or calls):
+                raise InvalidInputError(f"step {step_name!r}: receive needs at least one signal name or call")
+            if close and timeout is None:
+                raise InvalidInputError(f"step {step_name!r}: close=True needs a timeout, at which the inbox is closed")
+        return tuple(names), calls
+
     def _entered(self, name: str, kind: StepKind, given: Given | None = None) -> AbstractContextManager[StoredStep]:
         key, arguments = self._numbered(name, kind, given)
+        return self._entered_at(key, kind, arguments)
+
+    def _entered_at(self, key: StepKey, kind: StepKind, arguments: Arguments) -> AbstractContextManager[StoredStep]:
         paged = self._log.pass_paged(key, kind, arguments)
         return nullcontext(paged) if paged else self._log.entered(key, kind, arguments)
 
@@ -246,19 +301,20 @@ class Steps(_Steps):
     def receive(
         self,
         name: str,
-        signal_names: str | Iterable[str],
+        sources: str | Call[Any] | Iterable[str | Call[Any]],
         /,
         timeout: Duration | datetime | None = None,
         *,
         close: bool = False,
-    ) -> Signal | None:
-        """Return the oldest unread signal with one of these names, suspending the task, or None at the timeout.
+    ) -> Signal | Call[Any] | None:
+        """Suspend the task until a signal with one of these names arrives or one of these calls ends, and return that.
 
-        `timeout=0` only looks. With `close=True`, a timeout also closes the inbox, so that later signals are refused.
+        It returns None at the timeout, and `timeout=0` only looks. With `close=True`, a timeout also closes the inbox,
+        so that later signals are refused.
         """
-        names = _signal_names(name, signal_names, timeout, close=close)
+        names, calls = self._sources(name, sources, timeout, close=close)
         with self._entered(name, StepKind.RECEIVE) as step:
-            return waits.receive(self._log, step, names, timeout, close=close)
+            return waits.receive(self._log, step, names, timeout, close=close, calls=calls)
 
     def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> None:
         """Give a JSON value to the `outbox.ask` that has sent a signal. With `error`, that raises AskRefusedError.
@@ -279,6 +335,17 @@ class Steps(_Steps):
         kind = StepKind.CALL if wait else StepKind.START
         with self._entered(name, kind, given_by_signature(signature)) as step:
             return calling.call(self._log, step, signature, propagate=propagate)
+
+    def start(self, name: str, /, signature: Any) -> Call[Any]:
+        """Like `call`, but return at once. The task ends only after each call that it has not awaited or revoked."""
+        with _never_retried(), self._entered(name, StepKind.BEGIN, given_by_signature(signature)) as step:
+            started = calling.start(self._log, step, signature)
+        return self._started(started)
+
+    def _get(self, key: StepKey, *, propagate: bool) -> Any:
+        self._collect(key, "get", propagate=propagate)
+        with self._entered_at(key, StepKind.CALL, NO_ARGUMENTS) as step:
+            return calling.get(self._log, step, propagate=propagate)
 
 
 class AsyncSteps(_Steps):
@@ -319,15 +386,15 @@ class AsyncSteps(_Steps):
     def receive(
         self,
         name: str,
-        signal_names: str | Iterable[str],
+        sources: str | Call[Any] | Iterable[str | Call[Any]],
         /,
         timeout: Duration | datetime | None = None,
         *,
         close: bool = False,
     ) -> Awaited:
         """Like `Steps.receive`."""
-        names = _signal_names(name, signal_names, timeout, close=close)
-        receive = partial(waits.receive, names=names, timeout=timeout, close=close)
+        names, calls = self._sources(name, sources, timeout, close=close)
+        receive = partial(waits.receive, names=names, timeout=timeout, close=close, calls=calls)
         return self._tracked(name, StepKind.RECEIVE, partial(self._after_yielding, receive))
 
     def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> Awaited:
@@ -344,12 +411,32 @@ class AsyncSteps(_Steps):
         kind = StepKind.CALL if wait else StepKind.START
         return self._tracked(name, kind, partial(self._after_yielding, call), given)
 
+    def start(self, name: str, /, signature: Any) -> Awaited:
+        """Like `Steps.start`."""
+
+        async def start(step: StoredStep) -> Call[Any]:
+            with _never_retried():
+                if step.is_finished:  # A thread for each stored call would slow every run.
+                    return self._started(calling.start(self._log, step, signature))
+                return self._started(await self._unless_ended(calling.start, step, signature))
+
+        return self._tracked(name, StepKind.BEGIN, start, given_by_signature(signature))
+
+    def _get(self, key: StepKey, *, propagate: bool) -> Awaited:
+        self._collect(key, "get", propagate=propagate)
+        get = partial(self._after_yielding, partial(calling.get, propagate=propagate))
+        return self._tracked_at(key, NO_ARGUMENTS, StepKind.CALL, get)
+
     def _tracked(
         self, name: str, kind: StepKind, work: Callable[[StoredStep], Awaited], given: Given | None = None
     ) -> Awaited:
+        return self._tracked_at(*self._numbered(name, kind, given), kind, work)
+
+    def _tracked_at(
+        self, key: StepKey, arguments: Arguments, kind: StepKind, work: Callable[[StoredStep], Awaited]
+    ) -> Awaited:
         """Track a step until it is awaited. Python would only warn, and the task would go on without the step."""
         log = self._log
-        key, arguments = self._numbered(name, kind, given)
         token = object()
 
         async def run() -> Any:
@@ -368,7 +455,7 @@ class AsyncSteps(_Steps):
             return await (run() if isinstance(log, EagerLog) else log.branch_order.in_order(key, kind, run))
 
         coroutine = step()
-        log.gate.unawaited[token] = (name, ref(coroutine))
+        log.gate.unawaited[token] = (key[0], ref(coroutine))
         return coroutine
 
     async def _run(self, function: Callable[..., Any], args: Any, kwargs: Any, step: StoredStep) -> Any:
@@ -499,17 +586,6 @@ def _never_retried() -> Iterator[None]:
 def _require_function(step: StoredStep, function: object) -> None:
     if not callable(function):
         raise InvalidInputError(f"step {step.label!r}: pass the function and its arguments, not the result of a call")
-
-
-def _signal_names(step_name: str, given: object, timeout: object, *, close: bool) -> tuple[str, ...]:
-    with _never_retried():
-        names = given if isinstance(given, Iterable) and not isinstance(given, str) else [given]
-        checked = tuple(dict.fromkeys(require_name(name, "a signal's name") for name in names))
-        if not checked:
-            raise InvalidInputError(f"step {step_name!r}: receive needs at least one signal name")
-        if close and timeout is None:
-            raise InvalidInputError(f"step {step_name!r}: close=True needs a timeout, at which the inbox is closed")
-    return checked
 
 
 def _progress_text(value: object) -> str:

@@ -264,7 +264,7 @@ class MisplacedArguments:
         self._unfinished = dict(workflow.unfinished_items)
         self.expects_misplaced = bool(workflow.unfinished_items or workflow.retry_arguments)
         steps = workflow.steps.values() if self._unfinished else ()
-        self._finished = {step.key for step in steps if step.has_result}
+        self._finished = {step.key for step in steps if step.is_finished}
         self._unread: set[str] = set()
         self._first_uses: dict[str, StepKey] = {}
         """The first step of this run with each name and content."""
@@ -277,7 +277,7 @@ class MisplacedArguments:
 
     def is_misplaced(self, name: str, arguments: Arguments, stored: StoredStep | None) -> bool:
         """Return whether a step has finished, but gets the arguments of an unfinished step or of a retry."""
-        if stored is None or not stored.has_result:
+        if stored is None or not stored.is_finished:
             return False
         unfinished = self._unfinished.get(_stored_item(f"{arguments.content}{name}"))
         if unfinished is not None and (name, unfinished) not in self._finished:

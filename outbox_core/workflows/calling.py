@@ -1,4 +1,4 @@
-"""`step.call`: start a signature's tasks together with the step, and wait for them. `calls.py` builds those tasks."""
+"""`step.call`, and its halves `step.start` and `Call.get`. `calls.py` builds the tasks that a step stores."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
+
+from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import as_id
 from outbox_core.common.reused_ids import STARTED_BY, keeps_dropped
@@ -18,17 +20,19 @@ from outbox_core.engine.workflows.steps import StepKind, Wait, wait_target
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
 from outbox_core.tasks.results import task_results
+from outbox_core.tasks.revoking.stopping import revoke_tasks
 from outbox_core.tasks.sending.watches import watch_of
 from outbox_core.tasks.task import outbox_of
+from outbox_core.tasks.values.hashing import NO_ARGUMENTS
 from outbox_core.workflows.call_retries import restart_call
-from outbox_core.workflows.calls import build_call, is_empty, require_durable, start_call
+from outbox_core.workflows.calls import build_call, flattened, is_empty, require_durable, start_call
 from outbox_core.workflows.eager import EagerLog
 from outbox_core.workflows.outcomes import eager_outcomes, eager_result, encode_outcomes
 from outbox_core.workflows.transactions import transact
 from outbox_core.workflows.waits import FOREVER
 
 if TYPE_CHECKING:
-    from outbox_core.engine.workflows.steps import StoredStep
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.workflows.log import StepLog
 
@@ -45,16 +49,61 @@ def call(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, propagate
     if isinstance(log, EagerLog):
         with log.running(step):
             return log.result(log.with_value(step, eager_result(signature))) if propagate else eager_outcomes(signature)
-    if signature.options.get("undo") is not None:
-        log.retries.undone_calls.add(step.key)
-    if step.key not in log.table.steps:
-        log.output.require_stored()  # The next run would not know that this run's output was refused.
-        step = _start(log, step, signature)
+    return get(log, _stored_call(log, step, signature, waits=True), propagate=propagate)
+
+
+def start(log: StepLog | EagerLog, step: StoredStep, signature: Any) -> StoredStep:
+    """Store a call without waiting for it, and return its step. An eager call runs in place."""
+    require_durable(log.task.app, signature, "step.start")
+    if isinstance(log, EagerLog):
+        with log.running(step):
+            outcome = eager_outcomes(signature)
+        error = next(
+            (one for one in (outcome if isinstance(outcome, list) else [outcome]) if isinstance(one, Exception)), None
+        )
+        log.outcomes[step.key] = (outcome if error else log.result(log.with_value(step, outcome)), error)
+        return replace(step, started_id=uuid())
+    step = _stored_call(log, step, signature, waits=False)
+    if step.error and not step.chord_id:  # It could not be started, and the task has caught that.
+        log.result(step)
+    return step
+
+
+def get(log: StepLog | EagerLog, step: StoredStep, *, propagate: bool) -> Any:
+    """Wait for a stored call, and return its result."""
+    if isinstance(log, EagerLog):
+        outcome, error = log.outcomes[step.key]
+        if error and propagate:
+            raise error
+        return outcome
     if not step.has_result:
+        log.output.require_stored()  # The next run would not know that this run's output was refused.
         log.suspend(step, log.now() + FOREVER)
-    if step.error and not step.caught and not propagate:
+    if step.error and not propagate and (step.started_id or not step.caught):
         step = _record_outcomes(log, step)
-    return log.result(step)
+    elif propagate and (failed := log.failures.returned.get(step.key)):
+        step = replace(failed, caught=True)  # If its error ends the run, a retry runs the call again.
+    return log.result(step, propagate=propagate)
+
+
+def await_open_calls(log: StepLog) -> None:
+    """Before a task ends, wait for each call that it has neither awaited nor revoked, and raise that call's error."""
+    open_calls, gate = log.table.open_calls, log.gate
+    while open_calls and not (gate.stopped or gate.refusal or gate.is_closed):
+        key = next(iter(open_calls))
+        del open_calls[key]
+        with log.entered(key, StepKind.CALL, NO_ARGUMENTS) as step:
+            if not step.value:
+                get(log, step, propagate=True)
+
+
+def revoke(log: StepLog | EagerLog, key: StepKey, *, terminate: bool) -> None:
+    """Revoke the tasks of a started call. A call that has succeeded lists none."""
+    if not isinstance(log, EagerLog):
+        store, run, task_ids = outbox_of(log.task).store, log.run, log.table.steps[key].children
+        log.writer.patiently(
+            partial(revoke_tasks, store, run.runtime, task_ids, run.effect.tenant_id, terminate=terminate)
+        )
 
 
 def _start_alone(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, propagate: bool) -> Any:
@@ -97,23 +146,32 @@ def _send_alone(log: StepLog, step: StoredStep, signature: Any, opened: OutboxTr
     return result.id
 
 
-def _start(log: StepLog, step: StoredStep, signature: Any) -> StoredStep:
-    """Store a signature's tasks, or run the failed ones again, together with the step that waits for them."""
+def _stored_call(log: StepLog, step: StoredStep, signature: Any, *, waits: bool) -> StoredStep:
+    """Return a call's step. A new one is stored together with the signature's tasks, or runs the failed ones again."""
+    if signature.options.get("undo") is not None:
+        log.retries.undone_calls.add(step.key)
+    if step.key in log.table.steps:
+        return step
+    log.output.require_stored()  # The next run would not know that this run's output was refused.
     if is_empty(signature):
         return log.writer.record(replace(log.with_value(step, []), group_size=0))
 
     failed = log.table.set_aside.get(step.key)
-    if failed is None and _may_suspend_with(log, signature):
+    if waits and failed is None and _may_suspend_with(log, signature):
         _suspend_with_call(log, step, signature)
 
     def body(transaction: OutboxTransaction) -> StoredStep:
+        waiting = None
         if failed is not None and failed.chord_id:
             replay = "" if failed.replay == log.table.workflow.replay else log.table.workflow.replay
-            if restarted := restart_call(log.run, failed, signature, transaction, replay):
-                return restarted
-        waiting = start_call(log.task, log.run, step, signature)
-        log.writer.require_room(waiting)
-        return waiting
+            waiting = restart_call(log.run, failed, signature, transaction, replay)
+        if waiting is None:
+            waiting = start_call(log.task, log.run, step, signature)
+            log.writer.require_room(waiting)
+        if waits:
+            return waiting
+        started_id = waiting.chord_id if flattened(signature).subtask_type == "group" else waiting.children[0]
+        return replace(waiting, started_id=started_id, began=(failed or step).began)
 
     return transact(log, step, body, is_quick=not signature.subtask_type)
 
@@ -157,4 +215,8 @@ def _record_outcomes(log: StepLog, step: StoredStep) -> StoredStep:
     writer.require_room(ended, freed=step.size)
     if chunks:
         writer.store_chunks(chunks)
-    return writer.record(ended)
+    writer.record_again(ended)
+    if step.started_id:
+        log.failures.returned[step.key] = step
+        log.failures.order.note_raised(step.key)
+    return ended

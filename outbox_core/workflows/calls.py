@@ -20,7 +20,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.chords import RESUME, stored_members
-from outbox_core.engine.workflows.steps import require_room, uncounted_size
+from outbox_core.engine.workflows.steps import MAX_STARTED_BYTES, require_room, uncounted_size
 from outbox_core.engine.workflows.store.reruns import Rerun
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
@@ -54,15 +54,17 @@ if TYPE_CHECKING:
     from outbox_core.tasks.claimed import ClaimedTask
 _DROPS_RESULT = "outbox_drops_result"
 """The option of a call by `outbox.undo`, which needs no results, and has no pages for a thousand of them."""
+_SMALL_CHARS = 500
+"""The length up to which a result stays in a document that is filling. A reference to a chunk is nearly as long."""
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
-def require_durable(app: Any, signature: object) -> None:
+def require_durable(app: Any, signature: object, method: str = "step.call") -> None:
     """Raise InvalidInputError unless this is a signature with a durable task, or an empty group."""
     if not isinstance(signature, Signature):
-        raise InvalidInputError(f"step.call takes a signature such as task.s(), not {signature!r:.80}")
+        raise InvalidInputError(f"{method} takes a signature such as task.s(), not {signature!r:.80}")
     if not is_empty(signature) and first_durable(app, signature) is None:
-        raise InvalidInputError(f"step.call needs a durable task, and {signature!r:.80} has none")
+        raise InvalidInputError(f"{method} needs a durable task, and {signature!r:.80} has none")
     refuse_canvas_deadlines(app, signature)
 
 
@@ -211,6 +213,8 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
         return False
     if has_failed and caller.state == State.CLAIMED:
         raise RetryLater(timedelta(seconds=1), "the caller is handling the earlier failure")
+    if step.started_id and caller.revoked and caller.state == State.CLAIMED and isinstance(outcome, BaseException):
+        raise RetryLater(timedelta(seconds=1), "the caller is being stopped")  # See `_takes_outcome`.
 
     others = {at: other for at, other in workflow.steps.items() if at != position}
     used = sum(other.size for other in others.values()) - uncounted_size(others)
@@ -230,14 +234,14 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
 
 
 def _find_call(workflow: Workflow, call_id: str) -> tuple[int, StoredStep] | None:
-    """Return a call's position and step. A step that was set aside gets the next free position."""
+    """Return a call's position and step. Unless it was started, one that was set aside gets the next position."""
     for position, step in workflow.steps.items():
         if step.call_id == call_id:
             return position, step
     next_position = workflow.next_position
     for step in workflow.still_set_aside():
         if step.call_id == call_id:
-            return next_position, step
+            return step.position if step.started_id else next_position, step
     return None
 
 
@@ -255,10 +259,14 @@ def _takes_outcome(caller: Caller, step: StoredStep, outcome: object, *, has_fai
 
 
 def _ended(app: Any, run: ClaimedTask, serializer: str, step: StoredStep, outcome: object, used: int) -> StoredStep:
-    if isinstance(outcome, BaseException):
-        return replace(step, error=encode_error(app, serializer, outcome))
     try:
-        value, chunks = encode_call_result(app, serializer, step, outcome, run.effect.tenant_id)
+        if isinstance(outcome, BaseException):
+            failed = replace(step, error=encode_error(app, serializer, outcome))
+            if step.started_id:  # Any number of them can fail before the caller's next run.
+                require_room(failed, used)
+            return failed
+        inline = _SMALL_CHARS if step.started_id and used > MAX_STARTED_BYTES else None
+        value, chunks = encode_call_result(app, serializer, step, outcome, run.effect.tenant_id, inline)
         ended = step.with_call_value(value)
         require_room(ended, used)
     except InvalidInputError as error:

@@ -38,6 +38,8 @@ class EagerLog:
         self.started_at = self.now()
         self.gate = RunGate(task.name, self.now)
         self.table = StepTable(task, self.gate, self.now, Workflow(), {}, RunPath(Workflow(), 0))
+        self.outcomes: dict[StepKey, tuple[Any, Exception | None]] = {}
+        """What `get(propagate=False)` returns for each started call, and what `get` raises."""
         self.with_value = self.table.with_value
         self.result = self.table.value_of
         self.time_reached = partial(self.table.time_reached, self.started_at)

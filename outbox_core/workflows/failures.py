@@ -48,6 +48,8 @@ class StepFailures:
         """The failed steps that no step has followed."""
         self.caught: list[StoredStep] = []
         """The failed steps that the next flush stores as caught."""
+        self.returned: dict[StepKey, StoredStep] = {}
+        """The started calls whose errors this run has replaced by values, as they were before."""
         self.order = StepsAfterErrors(self.errors)
         self._handlers: dict[StepKey, list[StepKey]] = defaultdict(list)
         """The steps that have begun while the task was handling each step's failure."""
@@ -87,7 +89,7 @@ class StepFailures:
     def handler_of(self, failed: StoredStep) -> str:
         """Return the label of a step that has done work because of a failure, or "". A wait does none."""
         handlers = (self._table.steps.get(key) for key in self._handlers[failed.key])
-        return next((step.label for step in handlers if step is not None and step.value), "")
+        return next((step.label for step in handlers if step is not None and step.has_worked), "")
 
     def inside(self, error: object) -> Iterator[tuple[Exception, StoredStep]]:
         """Yield the errors of steps that an exception stands for, each with its step."""
@@ -124,14 +126,14 @@ class HandledErrors:
         self._findings = findings
         self._table = table
         self._failures = failures
-        self._last_position = table.next_position - 1
+        self._last_position = max(table.workflow.steps, default=-1)
         self._earlier_handlers: list[str] = []
         """The names of the steps for which this run was refused."""
 
     def done_after(self, error: BaseException) -> tuple[str, ...]:
         """Return the names of the steps that have finished after an error, except those that `allow` exempts."""
         steps = (self._table.steps.get(key) for key in self._failures.order.begun_after(error))
-        names = (step.name for step in steps if step is not None and step.value and not self.is_harmless(step.name))
+        names = (step.name for step in steps if step and step.has_worked and not self.is_harmless(step.name))
         return tuple(dict.fromkeys([*self._earlier_handlers, *names]))
 
     def is_harmless(self, name: str) -> bool:
@@ -151,14 +153,15 @@ class HandledErrors:
         failed = table.set_aside.get(key)
         if failed is not None and failed.handled_by:
             later = dropwhile(lambda step: step.label != failed.handled_by, (steps[at] for at in sorted(steps)))
-            handlers = [step.label for step in later if step.in_handler and step.value] or [failed.handled_by]
+            handlers = [step.label for step in later if step.in_handler and step.has_worked] or [failed.handled_by]
             if harmful := [label for label in handlers if not self.is_harmless(split_label(label)[0])]:
                 self._earlier_handlers += [split_label(label)[0] for label in harmful]
                 detail = f"step {failed.label!r} is retried, although step {harmful[0]!r} has handled its failure"
                 self._findings.fail(Check.HANDLED_STEP_RETRIED, detail)
         if self._run.effect.attempts and steps and table.numbers.branch(with_others=False).is_body:
             last = steps[self._last_position]
-            if last.blocks_retry and last.value and table.path.is_unreached(last) and not self.is_harmless(last.name):
+            is_skipped = last.blocks_retry and last.has_worked and table.path.is_unreached(last)
+            if is_skipped and not self.is_harmless(last.name):
                 self._fail([last.name], "it takes another path after a crash")
 
     def check_retry(self, error: BaseException | None) -> None:
@@ -229,8 +232,8 @@ class StepsAfterErrors:
         self._begun[key] = _Beginning(branch, handled)
 
     def note_raised(self, key: StepKey) -> None:
-        """Note that a step has given its error to the task."""
-        self._raised[key] = _Raising(len(self._begun), asyncio.all_tasks() if in_event_loop() else ())
+        """Note that a step has given its error to the task. A started call can do so again."""
+        self._raised.setdefault(key, _Raising(len(self._begun), asyncio.all_tasks() if in_event_loop() else ()))
 
     def begun_after(self, ending: BaseException) -> list[StepKey]:
         """Return the steps that began after one of the errors that an exception stands for.

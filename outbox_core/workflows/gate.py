@@ -64,7 +64,7 @@ class RunGate:
         if self.is_closed:
             raise Suspension(f"step {name!r} did not run, because the task's run had ended")
         if kind in WAITS and not WAITS.isdisjoint(self.in_progress):
-            problem = "a task waits for one thing at a time; let each wait end before the next begins"
+            problem = "a task waits for one thing at a time; to wait for several, pass them to one `receive`"
             raise self.refuse(InvalidInputError(f"task {self._task_name}, step {name!r}: {problem}"))
 
     def require_awaited(self, *, ended: bool) -> None:

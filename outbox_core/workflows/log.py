@@ -22,7 +22,16 @@ from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.engine.run.event_loop import in_event_loop
 from outbox_core.engine.run.running import assigned
 from outbox_core.engine.workflows.paths import place_of_step
-from outbox_core.engine.workflows.steps import BODY, BRANCH, MAX_ENTRIES, Wait, Workflow, wait_target
+from outbox_core.engine.workflows.steps import (
+    BODY,
+    BRANCH,
+    MAX_ENTRIES,
+    StepKind,
+    Wait,
+    Workflow,
+    unfinished_children,
+    wait_target,
+)
 from outbox_core.engine.workflows.store.pages import with_pages
 from outbox_core.engine.workflows.versions import version_of
 from outbox_core.errors import InvalidInputError, RetryLater, StrictModeError
@@ -39,7 +48,7 @@ from outbox_core.workflows.path import RunPath
 from outbox_core.workflows.path_checks import PathChecks
 from outbox_core.workflows.progress import Progress
 from outbox_core.workflows.retries import Retries
-from outbox_core.workflows.table import StepTable
+from outbox_core.workflows.table import StepTable, stored_kind
 from outbox_core.workflows.time_limit import repairing_connections, with_time_limit
 from outbox_core.workflows.turns import Turn
 from outbox_core.workflows.undos import Undos
@@ -50,11 +59,16 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.engine.workflows.paths import PathChange
-    from outbox_core.engine.workflows.steps import StepKey, StepKind, StoredStep
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.tasks.output.writing import RunOutput
     from outbox_core.tasks.values.hashing import Arguments, Given
     from outbox_core.workflows.sent import SentCalls
+
+
+def _as_started(step: StoredStep) -> StoredStep:
+    """Return a call as it was at its start, which must look the same in every run, whether or not it has ended."""
+    return replaced(step, kind=StepKind.BEGIN, at=step.began or step.at, error="")
 
 
 class StepLog:
@@ -128,7 +142,7 @@ class StepLog:
         """
         gate, table = self.gate, self.table
         step = None if arguments.content else table.paged(key)
-        if step is None or step.kind is not kind:
+        if step is None or step.kind is not stored_kind(kind):
             return None
         with gate.lock:
             branch = table.numbers.body()
@@ -140,11 +154,12 @@ class StepLog:
             if self.argument_checks.values.has_changed(step.name):
                 return None
             self.output.end_section()
-            self.argument_checks.note_same(step)
-            self.failures.order.note_begun(key, branch, None)
-            table.path.note_begun(step, branch)
+            if key not in table.calls:
+                self.argument_checks.note_same(step)
+                self.failures.order.note_begun(key, branch, None)
+            table.path.note_begun(step, branch, is_start=kind is StepKind.BEGIN)
             table.path.note_finished(table.positions[key], branch)
-            table.note_passed(step)
+            table.note_passed(_as_started(step) if kind is StepKind.BEGIN else step)
             self.sent.note_passed(step.label)
         return step
 
@@ -170,7 +185,8 @@ class StepLog:
                 self._note_interrupted(step, error)
             raise
         else:
-            self._note_ended(self.table.steps.get(key, step))
+            step = self.table.steps.get(key, step)
+            self._note_ended(_as_started(step) if kind is StepKind.BEGIN else step)
         finally:
             gate.leave(kind)
 
@@ -183,9 +199,11 @@ class StepLog:
         self._check_step(key, kind, arguments)
         failures.note_followed()
         step = table.begin(key, kind, arguments, BODY if branch.is_body else BRANCH)
-        table.path.note_begun(step, branch)
+        table.path.note_begun(step, branch, is_start=kind is StepKind.BEGIN)
         if kind in WAITS:
             table.path.note_waiting(step, branch, beside_steps=any(self.gate.in_progress))
+        if key in table.calls:
+            return step
         handled = sys.exception()
         if handled is not None:
             failures.note_handler(step, handled)
@@ -207,14 +225,16 @@ class StepLog:
         if gate.refusal is not None:
             raise gate.refusal
         stored = table.steps.get(key)
+        is_get = key in table.calls
         if sent.has_new_calls and (stored or not sent.has_assumed):
-            sent.note_followed(table.positions.get(key, table.next_position))
+            sent.note_followed(table.next_position if is_get else table.positions.get(key, table.next_position))
             if self.writer.next_record >= MAX_ENTRIES:
                 problem = f"at most {MAX_ENTRIES} steps can follow a call outside steps; make such calls in steps"
                 raise InvalidInputError(f"task {self.task.name}: {problem}")
-        self.undos.check_late(key[0])
+        self.undos.check_late("" if is_get else key[0])
         self.path_checks.check_step(key, kind, stored)
-        self.argument_checks.check_step(key, arguments, stored)
+        if not is_get:
+            self.argument_checks.check_step(key, arguments, stored)
         if stored is None:
             self.handled.check_new_step(key)
         gate.require_awaited(ended=False)
@@ -227,7 +247,7 @@ class StepLog:
             self.sent.note_passed(step.label)
             if step.kind in WAITS:
                 table.path.note_wait_ended()
-            if step.key in table.steps and not table.steps[step.key].error:
+            if step.key in table.steps and not (table.steps[step.key].error and step.kind is not StepKind.BEGIN):
                 table.path.note_finished(table.positions.get(step.key, -1), table.numbers.branch(with_others=False))
             if step.error:
                 self.failures.order.note_raised(step.key)
@@ -321,23 +341,29 @@ class StepLog:
                 self.progress.store()
         return self.writer.record(ended)
 
-    def result(self, step: StoredStep) -> Any:
-        """Return the value of a step that has ended, or raise its error."""
+    def result(self, step: StoredStep, *, propagate: bool = False) -> Any:
+        """Return the value of a step that has ended, or raise its error. See `value_of` for `propagate`."""
         if step.sets_progress and step.key not in self.progress.set_by:
             self.progress.text = ""  # An earlier run has stored a later value.
         if step.stops_chain and self._chained_request is not None:
             self._chained_request.chain = None
         if is_large(step.value):  # The task must not take a failed read of its chunks for the step's failure.
-            return self.writer.patiently(partial(self.table.value_of, step))
+            return self.writer.patiently(partial(self.table.value_of, step, propagate=propagate))
         if step.value or step.signal is not None:
-            return self.table.value_of(step)
+            return self.table.value_of(step, propagate=propagate)
         raise self.failures.restore(step)
 
-    def suspend(self, step: StoredStep, until: datetime) -> NoReturn:
-        """End the run in a stored wait, until a time, or until a signal or a call's result arrives for it."""
+    def suspend(self, step: StoredStep, until: datetime, *, is_stored: bool = True) -> NoReturn:
+        """End the run in a wait, until a time, or until a signal or a call's result arrives for it.
+
+        Unless it `is_stored`, the step is written with the outcome.
+        """
         self.path_checks.leave_path(place_of_step(*step.key))
         self.writer.flush()
-        self.gate.stop(Suspended(Wait(wait_target(step.kind, step.name), until, self.table.workflow.received)))
+        with self.gate.lock:
+            new_step = None if is_stored else (self.table.position_of(step.key), step)
+        wait = Wait(wait_target(step.kind, step.name), until, self.table.workflow.received, new_step=new_step)
+        self.gate.stop(Suspended(wait))
 
     # The end of the run
 
@@ -388,6 +414,8 @@ class StepLog:
         has_succeeded = has_returned and gate.stopped is None and gate.refusal is None
         if not has_succeeded:
             self._prepare_next_run(error)
+            if gate.stopped is None:
+                self.run.job.result.children = unfinished_children(self.table.in_document.values())
         is_complete = has_succeeded or (gate.is_waiting and gate.refusal is None)
         self.run.change_path(self._change_at_end(error, is_complete=is_complete, is_retry=is_retry))
         if gate.refusal is not None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.tasks.canvas.parts import encoded_cause, results_of
 from outbox_core.tasks.values.encoding import OWN_TYPES, TYPED, decode_with_notes, encode_call_result, from_plain
-from outbox_core.tasks.values.errors import decode_errors
+from outbox_core.tasks.values.errors import decode_error, decode_errors
 from outbox_core.workflows.calls import flattened, is_group_call
 
 if TYPE_CHECKING:
@@ -31,11 +31,13 @@ def encode_outcomes(app: Any, serializer: str, step: StoredStep, chord: Chord, t
     return encode_call_result(app, serializer, step, results if is_group else results[0], tenant_id, errors=errors)
 
 
-def decode_result(app: Any, serializer: str, text: str) -> tuple[Any, dict[str, Any]]:
+def decode_result(app: Any, serializer: str, text: str, *, propagate: bool = False) -> tuple[Any, dict[str, Any]]:
     """Return a step's value, with any errors of its called tasks in their places, and the notes of its result type."""
     value, notes = decode_with_notes(app, serializer, text)
     if not notes.get("errors"):
         return from_plain(value, notes.get(OWN_TYPES, {})), notes.get(TYPED, {})
+    if propagate:
+        raise decode_error(app, serializer, notes["errors"][0][1])
     results = [value]
     paths, texts = zip(*notes["errors"], strict=True)
     for (*outer, last), error in zip(paths, decode_errors(app, serializer, texts), strict=True):

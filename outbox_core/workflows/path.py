@@ -61,7 +61,10 @@ class RunPath:
         self._worker = worker
         self._positions = {step.key: at for at, step in workflow.steps.items()}
         # A failed call is ahead too, because some of its tasks may have finished.
-        failed = () if workflow.open_wait else workflow.still_set_aside()
+        set_aside = workflow.still_set_aside()
+        failed = () if workflow.open_wait else (replaced(step, started_id="") for step in set_aside)
+        self._restarted = {place_of_step(*step.key) for step in set_aside if step.started_id}
+        """The started calls that run again, although finished steps may follow them."""
         self._unreached = {step.key: step for step in (*workflow.steps.values(), *failed)}
         self._end = max(workflow.steps, default=0) + 1
         """A position after all the stored steps."""
@@ -122,7 +125,7 @@ class RunPath:
         if step is None or position in self._excused or is_skipped:
             return False
         is_optional = step.in_handler and not self._handles_stored_error(key)
-        if position < self._last_passed and (is_optional or step.runner == BRANCH or not step.has_result):
+        if position < self._last_passed and (is_optional or step.runner == BRANCH or not step.is_finished):
             return False
         return not is_optional or sys.exception() is not None
 
@@ -131,7 +134,7 @@ class RunPath:
         position = self._positions.get(key, 0)
         while (earlier := self._workflow.steps.get(position := position - 1)) and earlier.in_handler:
             pass
-        return earlier is not None and bool(earlier.error)
+        return earlier is not None and bool(earlier.error) and (earlier.caught or not earlier.started_id)
 
     def _steps_ahead(self) -> Iterator[StoredStep]:
         return (step for key, step in self._unreached.items() if self.must_meet(key))
@@ -146,7 +149,7 @@ class RunPath:
         steps = self.required if self.is_free else self._unreached
         ahead = (step for step in steps.values() if step.key != key and self.must_meet(step.key))
         if not self.patches.unconfirmed:
-            ahead = (step for step in ahead if step.has_result and step.runner in runners)
+            ahead = (step for step in ahead if step.is_finished and step.runner in runners)
         return next(ahead, None)
 
     def has_caught_up(self) -> bool:
@@ -159,7 +162,7 @@ class RunPath:
 
     def has_passed_finished_steps(self) -> bool:
         """Return whether the run has met all the steps with a result that count."""
-        return not any(step.has_result for step in self._steps_ahead())
+        return not any(step.is_finished for step in self._steps_ahead())
 
     @property
     def is_repeating(self) -> bool:
@@ -179,7 +182,7 @@ class RunPath:
 
     def may_repeat(self, place: str) -> bool:
         """Return whether a run has reached a place before, without leaving a record."""
-        return place in self._unrecorded
+        return place in self._unrecorded or place in self._restarted
 
     def note_unrecorded(self, place: str) -> None:
         """Note a step that was cancelled, or a write that may be rolled back."""
@@ -190,18 +193,22 @@ class RunPath:
         """Return whether a step was stored before one that the body has passed already."""
         return position < self._last_passed
 
-    def note_begun(self, step: StoredStep, branch: Branch) -> None:
-        """Note that the run has reached a step. A new one in the body leaves the steps that did not count behind."""
-        self._follows_stored_result = step.has_result
+    def note_begun(self, step: StoredStep, branch: Branch, *, is_start: bool = False) -> None:
+        """Note that the run has reached a step. A new one in the body leaves the steps that did not count behind.
+
+        The start of a call does not reach the open wait, even if that is the call's `get`.
+        """
+        self._follows_stored_result = step.is_finished if is_start else step.has_result
         self.patches.unconfirmed.clear()
         self.required.pop(step.key, None)
-        if self._unreached.pop(step.key, None) is not None and step.key in self._positions:
+        self._unreached.pop(step.key, None)
+        if step.key in self._positions:
             self.last_reached = max(self.last_reached, self._positions[step.key])
         elif branch.is_body and not (self.expected or branch.has_others or self.may_repeat(place_of_step(*step.key))):
             self.has_arrived = True
             if not self.is_free:
                 self._last_passed = max(self._last_passed, self._end)
-        if self.is_expected(*step.key):
+        if self.is_expected(*step.key) and not is_start:
             self.expected = None
             self.has_arrived = True
 

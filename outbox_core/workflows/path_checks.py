@@ -69,11 +69,13 @@ class PathChecks:
         """Hold the run if a step leaves its path."""
         path = self._path
         place = place_of_step(*key)
+        if kind is StepKind.BEGIN and stored is not None and stored.kind is StepKind.CALL:
+            return
         # Another sleep may be the open one under a new name.
         if stored is None and kind is not StepKind.SLEEP and not path.may_repeat(place):
             self.pass_sleep_if_over()
         is_moved_call = stored is None and self._sent.has_records and self._takes_over_call(key)
-        if not (is_moved_call or path.may_repeat(place)):
+        if not (is_moved_call or (path.may_repeat(place) and key not in self._table.calls)):
             if path.expected and self._leaves_path(stored, kind):
                 self.leave_path(place if stored is None or stored.kind is kind else f"{place} as a {kind} step")
             elif path.is_expected(*key) or (stored is None and not path.expected):

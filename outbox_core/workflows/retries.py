@@ -256,11 +256,15 @@ class Retries:
         if isinstance(ending, SystemExit):  # The task is then run again automatically, as after a crash.
             failed = [step for step in failed if not step.is_last_error]
         failed = [step for step in failed if not self._keeps_error(step, ending)]
+        if self._handled.done_after(ending):  # Those steps rest on what `get(propagate=False)` has returned.
+            failed = [step for step in failed if table.steps[step.key].error]
         if among is not None:
             failed = [step for step in failed if step.key in among]
         for step in failed:
             handled_by = self._failures.handler_of(step)
             aside = replace(step, caught=False, replay=table.workflow.replay, handled_by=handled_by, pages=())
+            if step.started_id:
+                aside = replace(aside, position=table.positions[step.key])
             if step.succeeded:
                 table.set_aside[step.key] = aside
             elif step.chord_id or handled_by:

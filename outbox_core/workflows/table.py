@@ -35,13 +35,19 @@ if TYPE_CHECKING:
     from outbox_core.workflows.gate import RunGate
     from outbox_core.workflows.options import StepOptions
     from outbox_core.workflows.path import RunPath
+    from outbox_core.workflows.started import Call
 
 _WITH_FUNCTION = {StepKind.RUN, StepKind.TRANSACTION}
 
 
+def stored_kind(kind: StepKind) -> StepKind:
+    """Return the kind of the step that a method stores."""
+    return StepKind.CALL if kind is StepKind.BEGIN else kind
+
+
 def is_same_kind(stored: StepKind, kind: StepKind) -> bool:
     """Return whether a method may use the result that another one has stored."""
-    return stored is kind or {stored, kind} == _WITH_FUNCTION
+    return stored is stored_kind(kind) or {stored, kind} == _WITH_FUNCTION
 
 
 class StepTable:
@@ -72,7 +78,7 @@ class StepTable:
         self._known = set(self.steps)
         self.positions = {step.key: at for at, step in workflow.steps.items()}
         self.keys = {at: key for key, at in self.positions.items()}
-        self.next_position = max(workflow.steps, default=-1) + 1
+        self.next_position = workflow.next_position
         self.in_document = dict(in_document)
         """The steps that are not in pages, by position."""
         self.size = sum(step.size for step in (*in_document.values(), *kept))
@@ -80,6 +86,10 @@ class StepTable:
         self._paged_size = sum(step.size for step in self.steps.values()) - self.size
         taken = {step.signal for step in in_document.values()}
         self._unread = {at: signal for at, signal in sorted(workflow.signals.items()) if at not in taken}
+        self.calls: dict[StepKey, Call[Any]] = {}
+        """The calls that `start` has returned in this run. `Call.get` enters such a step again."""
+        self.open_calls: dict[StepKey, None] = {}
+        """Those that the task has neither awaited nor revoked, in order."""
         self.passed = 0
         """The number of steps that have given their value or their error to the task."""
         self._passed_at: datetime | None = None
@@ -122,15 +132,15 @@ class StepTable:
         if step is None:
             if len(self.in_document) >= MAX_ENTRIES:
                 raise InvalidInputError(
-                    f"task {self._task.name}: a task has at most {MAX_ENTRIES} steps that have failed or are in "
-                    "`except` blocks; continue with self.replace after them"
+                    f"task {self._task.name}: a task has at most {MAX_ENTRIES} steps that have failed, are in "
+                    "`except` blocks or are unfinished calls; continue with self.replace after them"
                 )
             now = self._now()
             return created(
                 StoredStep,
                 name=key[0],
                 number=key[1],
-                kind=kind,
+                kind=stored_kind(kind),
                 at=now,
                 began=now,
                 arguments=arguments.values,
@@ -199,8 +209,11 @@ class StepTable:
     # Positions and sizes
 
     def position_of(self, key: StepKey) -> int:
-        """Return a step's position. A new step gets the next one."""
-        position = self.positions.setdefault(key, self.next_position)
+        """Return a step's position. A new step gets the next one, and a started call that runs again keeps its own."""
+        failed = self.set_aside.get(key)
+        position = self.positions.setdefault(
+            key, failed.position if failed and failed.started_id else self.next_position
+        )
         self.keys[position] = key
         self.next_position = max(self.next_position, position + 1)
         return position
@@ -244,11 +257,14 @@ class StepTable:
         encoded = encode_result(self._task.app, self._task.serializer, step, value, notes)
         return replaced(step, value=encoded, at=self._now())
 
-    def value_of(self, step: StoredStep) -> Any:
-        """Return the value of a step, or of the signal that it has taken. A large one is read from its chunks."""
+    def value_of(self, step: StoredStep, *, propagate: bool = False) -> Any:
+        """Return the value of a step, or of the signal that it has taken. A large one is read from its chunks.
+
+        With `propagate`, the first error in the value of a call is raised.
+        """
         if step.signal is not None and (signal := self.workflow.signal_of(step)):
             return json.loads(signal.value)
-        value, notes = decode_result(self._task.app, self._task.serializer, step.value)
+        value, notes = decode_result(self._task.app, self._task.serializer, step.value, propagate=propagate)
         if (options := self.options.get(step.key)) and options.result_type:
             return self._typed(options.result_type.load, step.label, value, notes)
         return value

@@ -9,19 +9,25 @@ import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.limits import as_duration
+from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import StepKind
-from outbox_core.errors import StepTimeoutError
+from outbox_core.errors import InvalidInputError, StepTimeoutError
 from outbox_core.tasks.signals.model import Signal
 from outbox_core.workflows.eager import EagerLog
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.common.limits import Duration
-    from outbox_core.engine.workflows.steps import StoredStep
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.workflows.log import StepLog
+    from outbox_core.workflows.started import Call
 
 FOREVER = timedelta(days=36_500)
 _DELIVERY_CHECK = timedelta(seconds=1)
@@ -40,7 +46,7 @@ def sleep(log: StepLog | EagerLog, step: StoredStep, duration: Duration | dateti
 def wait_for(log: StepLog | EagerLog, step: StoredStep, timeout: Duration | datetime | None) -> Any:
     """Return the value of the next signal of the step's name, even a late one, or raise StepTimeoutError."""
     if not step.has_result:
-        step = _await_signal(log, step, (step.name,), timeout, takes_late=True)
+        step = _await_first(log, step, (step.name,), timeout, takes_late=True)
     if step.has_result:
         return log.result(step)
     if step.key not in log.table.steps:
@@ -56,65 +62,103 @@ def receive(
     timeout: Duration | datetime | None,
     *,
     close: bool,
-) -> Signal | None:
-    """Return the oldest signal with one of the names, or None. With `close`, a late one counts, or it would be lost."""
+    calls: Sequence[StepKey] = (),
+) -> Signal | Call[Any] | None:
+    """Return the oldest signal with one of the names, or the call that has ended before it, or else None.
+
+    With `close`, a late signal counts, or it would be lost.
+    """
+    if calls and isinstance(log, EagerLog):
+        return log.table.calls[calls[0]]
     if not step.has_result:
-        step = _await_signal(log, step, names, timeout, takes_late=close)
+        step = _await_first(log, step, names, timeout, takes_late=close, calls=calls)
+    if step.chosen and not isinstance(log, EagerLog):
+        return _chosen_call(log, step, step.chosen, calls)
     if not (step.has_result or isinstance(log, EagerLog)):
         closes = close and not log.table.has_closed_inbox
         ended = replace(log.with_value(step, None), closes=closes)
         if not closes:
             log.writer.record(ended)
         elif not log.writer.close_inbox(ended):
-            _suspend(log, step, names, log.now())
+            _suspend(log, step, names, calls, log.now())
     signal = log.table.workflow.signal_of(step)
     return None if signal is None else Signal(signal.name, json.loads(signal.value), signal.signal_id, signal.at)
 
 
-def _await_signal(
+def _chosen_call(log: StepLog, step: StoredStep, chosen: StepKey, calls: Sequence[StepKey]) -> Call[Any]:
+    """Return the call that a `receive` has stored. A run that no longer passes it has left its path."""
+    table = log.table
+    if chosen not in calls and not table.path.may_skip:
+        with log.gate.lock:
+            log.path_checks.stop(
+                Check.WORKFLOW_CHANGED, f"it reached step {step.label!r}", table.steps.get(chosen, step)
+            )
+    if chosen not in table.calls:
+        problem = f"step {step.label!r} has returned the call {step_label(*chosen)!r}, which the task no longer starts"
+        raise log.gate.refuse(InvalidInputError(f"{problem}; give the step a new name"))
+    return table.calls[chosen]
+
+
+def _await_first(
     log: StepLog | EagerLog,
     step: StoredStep,
     names: tuple[str, ...],
     timeout: Duration | datetime | None,
     *,
     takes_late: bool,
+    calls: Sequence[StepKey] = (),
 ) -> StoredStep:
-    """Return a wait as ended by a signal, or without a result if its time is over. Otherwise end the run."""
+    """Return a wait as ended by a signal or a call, or without a result if its time is over. Otherwise end the run."""
     is_new = step.key not in log.table.steps
     if is_new and timeout is not None:
         step = replace(step, until=_moment(step, timeout))
     if isinstance(log, EagerLog):
         return step
-    step = replace(step, signal_names=())
-    # A wait whose time is counted from now, or that only looks, takes every signal that its run can see.
-    has_deadline = not takes_late and (isinstance(timeout, datetime) or not (is_new or step.until == step.began))
+    step = replace(step, signal_names=(), awaited=())
+    # A wait whose time is counted from now, or that only looks, takes everything that its run can see.
+    has_deadline = isinstance(timeout, datetime) or not (is_new or step.until == step.began)
     deadline = step.until if has_deadline else None
+    ended = (call for key in calls if (call := log.table.steps[key]).has_result)
+    first = min((call for call in ended if not (deadline and call.at > deadline)), key=attrgetter("at"), default=None)
+    deadline = first.at if first else None if takes_late else deadline
     take = partial(log.table.take_signal, step, names, deadline)
-    if taken := take() or log.lingering.wait(take, step.until):
+    if taken := take() or (names and not first and log.lingering.wait(take, step.until)):
         log.turn.before_signal()
         log.writer.require_room(taken)
         return log.writer.record_taken(taken)
     now = log.now()
-    if log.table.has_closed_inbox:
+    if first:
+        if names and _may_have_earlier_signal(log, names, first.at):
+            _suspend(log, step, names, calls, now + _DELIVERY_CHECK)
+        return log.writer.record_taken(replace(log.with_value(step, None), chosen=first.key))
+    if log.table.has_closed_inbox and not calls:
         return replace(step, until=min(step.until or now, now))
     if step.until is None or step.until > now:
-        _suspend(log, step, names, step.until or now + FOREVER)
+        _suspend(log, step, names, calls, step.until or now + FOREVER)
     searched = names
     if log.table.workflow.has_line:  # A late signal does not pass a full window.
         deadline = deadline or step.receives_until
     elif takes_late and step.kind is StepKind.RECEIVE:  # Closing would fail the waiting signals of other names.
         searched = ()
-    if _may_have_unseen_signal(log, now - step.until, searched, deadline):
-        _suspend(log, step, names, now + _DELIVERY_CHECK)
+    has_waiting = bool(names or takes_late) and _may_have_waiting_signal(log, now - step.until, searched, deadline)
+    if has_waiting or _has_received_more(log):
+        _suspend(log, step, names, calls, now + _DELIVERY_CHECK)
     return step
 
 
-def _suspend(log: StepLog, step: StoredStep, names: tuple[str, ...], until: datetime) -> NoReturn:
-    stored = log.table.steps.get(step.key)
-    step = replace(step, signal_names=names if step.kind is StepKind.RECEIVE else ())
-    if stored is None or stored.signal_names != step.signal_names:
+def _suspend(
+    log: StepLog, step: StoredStep, names: tuple[str, ...], calls: Sequence[StepKey], until: datetime
+) -> NoReturn:
+    table = log.table
+    stored = table.steps.get(step.key)
+    awaited = tuple(table.positions[key] for key in calls)
+    step = replace(step, signal_names=names if step.kind is StepKind.RECEIVE else (), awaited=awaited)
+    if stored is None and calls and table.path.is_waiting_alone and not table.workflow.has_line:
+        log.output.require_stored()  # As in `_begin`.
+        log.suspend(step, until, is_stored=False)
+    if stored is None or (stored.signal_names, stored.awaited) != (step.signal_names, awaited):
         _begin(log, step)
-    if lines := log.table.workflow.waiting_lines:
+    if lines := table.workflow.waiting_lines:
         log.writer.flush()
         log.writer.patiently(partial(log.run.store.effects.wake_holders, lines))
     log.suspend(step, until)
@@ -129,10 +173,10 @@ def _begin(log: StepLog | EagerLog, step: StoredStep) -> StoredStep:
     return log.writer.record(step)
 
 
-def _may_have_unseen_signal(
+def _may_have_waiting_signal(
     log: StepLog, overdue: timedelta, names: tuple[str, ...], deadline: datetime | None
 ) -> bool:
-    """Look for a signal that may have been in time, in the order in which one passes through these places."""
+    """Look outside the window for a signal that may be in time, in the order in which one passes these places."""
     store = log.run.store
     task_id = log.run.effect.task_id
     key = log.run.call.unique_key
@@ -145,8 +189,23 @@ def _may_have_unseen_signal(
             waiting = [one for one in waiting if one.task_id in {"", task_id}]
         if any(not one.signal.is_after(deadline) for one in waiting):
             return True
-    current = log.writer.patiently(lambda: store.effects.recipient(task_id))
+    return False
+
+
+def _has_received_more(log: StepLog) -> bool:
+    """Return whether a signal or a call's result has reached the task that its run has not seen."""
+    current = log.writer.patiently(partial(log.run.store.effects.recipient, log.run.effect.task_id))
     return current is not None and current.received != log.table.workflow.received
+
+
+def _may_have_earlier_signal(log: StepLog, names: tuple[str, ...], moment: datetime) -> bool:
+    """Look for a signal that was sent by a moment, but that the run has not seen. Other arrivals do not count."""
+    if _may_have_waiting_signal(log, log.now() - moment, names, moment):
+        return True
+    current = log.writer.patiently(partial(log.run.store.effects.caller, log.run.effect.task_id))
+    signals = current.workflow.signals.items() if current else ()
+    unseen = (signal for position, signal in signals if position not in log.table.workflow.signals)
+    return any(signal.name in names and not signal.is_after(moment) for signal in unseen)
 
 
 def _moment(step: StoredStep, given: Duration | datetime) -> datetime:

@@ -1,8 +1,8 @@
 """The fenced writes of a run: its steps, undos and pages, and the records of its calls outside steps.
 
-A wait that finds its signal is written together with the next reply or wait. Until then the signal stays in the inbox as
-the oldest of its names, so a run that follows a crash takes it again. The wait is written sooner if something else comes
-to depend on it: a step's function, its time, a call outside steps, an undo, a page, or the end of the run.
+A wait that finds its signal or call is written together with the next reply or wait. Until then the signal stays in the
+inbox as the oldest of its names, so a run that follows a crash takes it again. The wait is written sooner if something
+else comes to depend on it: a step's work, its time, a call outside steps, an undo, a page, or the end of the run.
 """
 
 from __future__ import annotations
@@ -104,8 +104,15 @@ class StepWriter:
             self.store(step)
         return step
 
+    def record_again(self, step: StoredStep) -> StoredStep:
+        """Like `record`, for a failed call that gets a value. Once it is stored as caught, it can list pages."""
+        self.flush()
+        with self._writing:
+            self.store(replace(step, pages=self._table.in_document[self._table.positions[step.key]].pages))
+        return step
+
     def record_taken(self, step: StoredStep) -> StoredStep:
-        """Like `record`, for a wait that has found its signal. It is left for the next write if that is safe.
+        """Like `record`, for a wait that has found its signal or call. It is left for the next write if that is safe.
 
         After a crash, parallel branches could end in another order, and readers would see earlier output replaced.
         """

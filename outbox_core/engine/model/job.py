@@ -53,6 +53,8 @@ class Result:
     """What the outcome changes about the task's open wait and patches."""
     has_steps: bool = False
     """Whether the task has used steps, and so may have signals that it has not read."""
+    children: Sequence[str] | None = None
+    """The ids of the unfinished tasks that its steps have called, if the run has reported them."""
     calls_ordinary: bool = False
     """Whether the run has called an ordinary task that stores a result, which an erasure cannot find."""
     has_output: bool = False

@@ -298,7 +298,8 @@ class HeldJobs:
             keep=job.keep,
             ran=job.run_period(result),
         )
-        follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
+        ending = calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons, result.children)
+        follow_ons = [*result.follow_ons, *ending]
         job.settlement = settled
         finished = Finished(job, settled, follow_ons, committed=result.committed, timing=_timing(job, result, settled))
         if not result.committed:

@@ -320,10 +320,7 @@ class CombinedWrites(OutcomeWrites):
             "$eq": [{"$mergeObjects": ["$$ROOT", _NOT_COMPARED]}, {"$literal": {**caller.document, **_NOT_COMPARED}}]
         }
         query = {"_id": effect.effect_id, "tenant_id": effect.tenant_id, "$expr": is_unchanged}
-        received = caller.workflow.received
-        update = result_update(
-            str(effect.queue), received, resumption.position, resumption.step, announces=holder is None
-        )
+        update = result_update(str(effect.queue), resumption.position, resumption.step, announces=holder is None)
         if holder is not None:
             lease = self._limits.effect_lease
             update += edge_update(

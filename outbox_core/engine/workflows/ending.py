@@ -18,7 +18,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.chord_writes import ChordStarted, MemberAdded, Part
 from outbox_core.engine.workflows.chords import END, failed_parts
-from outbox_core.engine.workflows.steps import plain_message
+from outbox_core.engine.workflows.steps import plain_message, unfinished_children
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -54,16 +54,20 @@ _WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IG
 
 
 def calls_after_outcome(
-    entropy: Entropy, effect: Effect, settled: Settlement, follow_ons: Sequence[NewTask]
+    entropy: Entropy,
+    effect: Effect,
+    settled: Settlement,
+    follow_ons: Sequence[NewTask],
+    children: Sequence[str] | None = None,
 ) -> list[NewTask]:
     """Return the calls to store with the outcome of a task that failed, was revoked, expired or raised Ignore.
 
     They fail the chord members for which `follow_ons`, the calls that the run has produced, have no report. Depending
     on the outcome, they also end the replaced tasks that the task continues and the tasks that were to follow it, and
-    revoke the tasks that it waits for.
+    revoke the tasks that it waits for. Those are its `children`, if its run has reported them.
     """
     call = effect.call
-    if call is None or not (call.members or call.workflow or call.continues or call.has_followers):
+    if call is None or not (call.members or call.workflow or call.continues or call.has_followers or children):
         return []
     if settled.edge.target is not State.FAILED and settled.outcome not in {*_WITHOUT_PART, RAISED}:
         return []
@@ -74,10 +78,9 @@ def calls_after_outcome(
         calls += ending_replaced(entropy, effect.tenant_id, effect.queue, call.continues)
     if settled.outcome == RAISED:
         calls += _own_call(CLOSE_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
-    if call.workflow and settled.outcome == DropReason.REVOKED:
-        children = [
-            task_id for step in call.workflow.steps.values() if not step.has_result for task_id in step.children
-        ]
+    if settled.outcome in {DropReason.REVOKED, DropReason.IGNORED, RAISED}:
+        if children is None:
+            children = unfinished_children(call.workflow.steps.values()) if call.workflow else ()
         calls += revoking(entropy, effect.tenant_id, effect.queue, children, like=effect.task_id)
     return calls
 

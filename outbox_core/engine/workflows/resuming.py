@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.work_kind import Startable, WorkKind
 from outbox_core.engine.workflows.chord_writes import Part
-from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, MAX_UNDOS, wait_target
+from outbox_core.engine.workflows.steps import MAX_STARTED_BYTES, MAX_STEP_BYTES, MAX_UNDOS, StepKind, wait_target
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -48,6 +48,11 @@ class Resumption:
         effect = self.caller.effect
         return Startable(effect.task_id, WorkKind(effect.tenant_id, str(effect.queue), effect.bot_id), effect.rank)
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the caller waits for the result itself, and not in a `receive`."""
+        return self.caller.waits_for == wait_target(self.step.kind, self.step.name)
+
     def as_claimed(self, now: datetime) -> Effect:
         """Return the caller as a claim would read it after the step has been stored."""
         effect = self.caller.effect
@@ -58,7 +63,7 @@ class Resumption:
             earlier,
             steps={**earlier.steps, self.position: self.step},
             received=earlier.received + 1,
-            retries_base=call.retries,
+            retries_base=call.retries if self.is_awaited else earlier.retries_base,
             open_wait=earlier.open_wait and replace(earlier.open_wait, claims=claims),
         )
         return replace(effect, claims=claims, due_at=now, call=replace(call, workflow=workflow))
@@ -81,16 +86,18 @@ def resuming_call(effect: Effect, follow_ons: Sequence[NewTask]) -> NewTask | No
 def resumption_of(caller: SuspendedTask | None, part: Part, now: datetime) -> Resumption | None:
     """Return the resumption that gives a called task's result to its caller.
 
-    Returns None unless the caller is waiting for exactly this task, and the result fits within MAX_STEP_BYTES.
+    Returns None unless this task is the whole call, the caller is waiting for it, and the result fits in its document.
     """
     steps = caller.workflow.steps if caller else {}
     position = next((at for at, step in steps.items() if step.chord_id == part.chord_id), None)
     if caller is None or position is None:
         return None
     step = steps[position]
-    is_waiting = caller.waits_for == wait_target(step.kind, step.name) and not step.has_result
+    is_received = bool(step.started_id) and caller.waits_for.startswith(wait_target(StepKind.RECEIVE, ""))
+    is_waiting = (is_received or caller.waits_for == wait_target(step.kind, step.name)) and not step.has_result
     used = sum(other.size for other in steps.values())
-    if not is_waiting or step.children != (part.task_id,) or used + len(part.value) > MAX_STEP_BYTES:
+    room = MAX_STARTED_BYTES if step.started_id else MAX_STEP_BYTES
+    if not is_waiting or step.children != (part.task_id,) or used + len(part.value) > room:
         return None
     if is_built_in(caller.effect.name) and len(part.value) > MAX_STEP_BYTES // (4 * MAX_UNDOS):
         return None  # The end of the chord leaves out the result of an undo.

@@ -124,13 +124,19 @@ def _encoded(serializer: str, value: object, notes: Mapping[str, Any], advice: s
 
 
 def encode_call_result(
-    app: Any, serializer: str, step: StoredStep, value: object, tenant_id: str, **notes: object
+    app: Any,
+    serializer: str,
+    step: StoredStep,
+    value: object,
+    tenant_id: str,
+    inline: int | None = None,
+    **notes: object,
 ) -> Encoded:
     """Like `encode_value`, for the result of `step.call`, which may be as large as any result that is passed on."""
     limits = app.outbox.runtime.limits
     try:
         require_shallow([value])
-        return encode_call({"args": [value], "kwargs": notes}, serializer, limits, tenant_id, "its result")
+        return encode_call({"args": [value], "kwargs": notes}, serializer, limits, tenant_id, "its result", inline)
     except InvalidInputError as error:
         raise InvalidInputError(f"step {step.label!r}: {error}") from None
 

@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.steps import StepKind, wait_target
 from outbox_core.engine.workflows.store.steps_codec import (
+    IS_RECEIVING,
     MOVES_SIGNALS,
+    RECEIVED,
     UNTIL_FINISHED,
     WAITING_LINES,
-    WOKEN,
     entries_of,
     signal_document,
+    text_of,
+    waking,
 )
 
 if TYPE_CHECKING:
@@ -29,7 +32,6 @@ KEPT_OPEN = "kept_open"
 MOVED = "moved"
 """The field that says that the signal of a line's holder is in the window."""
 
-RECEIVED = {"$ifNull": ["$received", 0]}
 IS_ENDING = {"$and": [{"$eq": ["$state", State.CLAIMED.value]}, {"$eq": [f"${CLOSING_CLAIM}", "$claim_id"]}]}
 IS_CLOSED = {"$in": [True, {"$map": {"input": entries_of("steps"), "in": "$$this.v.closes"}}]}
 
@@ -37,9 +39,9 @@ IS_CLOSED = {"$in": [True, {"$map": {"input": entries_of("steps"), "in": "$$this
 def summary_fields(signal_id: str) -> dict[str, Any]:
     """Return a projection that describes a task's signals and steps, and whose size does not grow with them."""
     signals, steps = entries_of("signals"), entries_of("steps")
-    sizes = [{"$strLenBytes": _text(f"$$this.v.{name}", "")} for name in ("value", "call")]
+    sizes = [{"$strLenBytes": text_of(f"$$this.v.{name}", "")} for name in ("value", "call")]
     # The last entry with a key wins, so each signal that a step has taken becomes null.
-    taken = _each(steps, {"k": _text("$$this.v.signal", "none"), "v": None})
+    taken = _each(steps, {"k": text_of("$$this.v.signal", "none"), "v": None})
     by_position = {"$arrayToObject": {"$concatArrays": [signals, taken]}}
     has_taken = {"$filter": {"input": steps, "cond": {"$and": [{"$gte": ["$$this.v.signal", 0]}, _LACKS_SIGNAL]}}}
     entries = {"$cond": [{"$size": has_taken}, {"$objectToArray": by_position}, signals]}
@@ -79,9 +81,7 @@ def append_update(signals: Sequence[Signal], drained_line: str = "") -> list[dic
     first = {"$cond": [f"${MOVES_SIGNALS}", RECEIVED, {"$size": entries_of("signals")}]}
     added = {"$let": {"vars": {"first": first}, "in": {"$arrayToObject": [entries]}}}
     targets = sorted({wait_target(StepKind.WAIT_FOR, signal.name) for signal in signals})
-    receiving = wait_target(StepKind.RECEIVE, "")  # Any signal resumes such a task, whose run then looks.
-    is_receiving = {"$and": [{"$gt": ["$waits_for", receiving]}, {"$lt": ["$waits_for", f"{StepKind.RECEIVE};"]}]}
-    waits = {"$or": [{"$in": ["$waits_for", {"$literal": targets}]}, is_receiving]}
+    waits = {"$or": [{"$in": ["$waits_for", {"$literal": targets}]}, IS_RECEIVING]}
     fields = {
         "signals": {"$mergeObjects": [{"$ifNull": ["$signals", {}]}, added]},
         **waking(waits, len(signals)),
@@ -94,23 +94,9 @@ def append_update(signals: Sequence[Signal], drained_line: str = "") -> list[dic
     return [{"$set": fields}]
 
 
-def waking(waits: object, count: int, due: object = "$$NOW") -> dict[str, Any]:
-    """Return the fields that count arrivals, and make a task `due` and announce it if it `waits` for them."""
-    received, queue = {"$add": [RECEIVED, count]}, _text("$queue", "")
-    return {
-        "received": received,
-        "not_before": {"$cond": [waits, {"$min": ["$not_before", due]}, "$not_before"]},
-        WOKEN: {"$cond": [waits, {"$concat": [{"$toString": received}, "|", queue]}, f"${WOKEN}"]},
-    }
-
-
 def _names_with_id(entries: object, signal: str, signal_id: str) -> dict[str, Any]:
     with_id = {"$filter": {"input": entries, "cond": {"$eq": [f"{signal}.signal_id", {"$literal": signal_id}]}}}
     return _each(with_id, f"{signal}.name")
-
-
-def _text(value: str, otherwise: str) -> dict[str, Any]:
-    return {"$convert": {"input": value, "to": "string", "onError": otherwise, "onNull": otherwise}}
 
 
 def _each(entries: object, value: object) -> dict[str, Any]:

@@ -27,7 +27,6 @@ from outbox_core.engine.workflows.store.inbox_codec import (
     IS_CLOSED,
     KEPT_OPEN,
     MOVED,
-    RECEIVED,
     append_update,
     summary_fields,
     takes_signal,
@@ -35,6 +34,7 @@ from outbox_core.engine.workflows.store.inbox_codec import (
 from outbox_core.engine.workflows.store.steps_codec import (
     CONTINUED,
     RECEIPT_FIELDS,
+    RECEIVED,
     UNTIL_FINISHED,
     WAITING_LINES,
     has_receipts,

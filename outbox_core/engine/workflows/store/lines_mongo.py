@@ -30,7 +30,8 @@ from outbox_core.engine.store.effects_codec import EFFECTS, WAITING_SIGNAL
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update
 from outbox_core.engine.workflows.signal_lines import Amount, WaitingSignal, delivery_prefix, read_delivery
 from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, Signal, plain_message
-from outbox_core.engine.workflows.store.inbox_codec import MOVED, waking
+from outbox_core.engine.workflows.store.inbox_codec import MOVED
+from outbox_core.engine.workflows.store.steps_codec import waking
 from outbox_core.errors import CallEndedError, InvalidInputError, InvariantError
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.mongo.decoding import with_chunks
 from outbox_core.engine.workflows.paths import NO_CHANGE, read_open_wait
-from outbox_core.engine.workflows.steps import Signal, StoredStep, Workflow, wait_target
+from outbox_core.engine.workflows.steps import Signal, StepKind, StoredStep, Workflow, wait_target
 from outbox_core.engine.workflows.store.paths_codec import RUN_NOTES, path_values
 
 if TYPE_CHECKING:
@@ -58,10 +58,30 @@ WOKEN = "woken"
 Workers watch it in their change streams, and read the task's queue from its value.
 """
 
+RECEIVED = {"$ifNull": ["$received", 0]}
+
+IS_RECEIVING = {
+    "$and": [
+        {"$gt": ["$waits_for", wait_target(StepKind.RECEIVE, "")]},
+        {"$lt": ["$waits_for", f"{StepKind.RECEIVE};"]},
+    ]
+}
+"""Whether a task waits in a `receive`. Any signal or result resumes such a task, whose run then looks."""
+
 
 def woken_value(count: int, queue: str) -> str:
     """Return a value of WOKEN. `count` makes it differ from the task's earlier values, so that the change is seen."""
     return f"{count}|{queue}"
+
+
+def waking(waits: object, count: int, due: object = "$$NOW") -> dict[str, Any]:
+    """Return the fields that count arrivals, and make a task `due` and announce it if it `waits` for them."""
+    received, queue = {"$add": [RECEIVED, count]}, text_of("$queue", "")
+    return {
+        "received": received,
+        "not_before": {"$cond": [waits, {"$min": ["$not_before", due]}, "$not_before"]},
+        WOKEN: {"$cond": [waits, {"$concat": [{"$toString": received}, "|", queue]}, f"${WOKEN}"]},
+    }
 
 
 @cache
@@ -152,29 +172,25 @@ def forgotten_group_fields(forgotten: FailedSteps | None) -> dict[str, Any]:
     return {"last_group_size": {"$cond": [is_forgotten, "$$REMOVE", "$last_group_size"]}}
 
 
-def result_update(
-    queue: str, received: int, position: int, step: StoredStep, *, announces: bool = True
-) -> list[dict[str, Any]]:
+def result_update(queue: str, position: int, step: StoredStep, *, announces: bool = True) -> list[dict[str, Any]]:
     """Return the update that stores the result of a call, and makes the task due if it waits for that.
 
     With `announces`, the update then also sets WOKEN, so that a worker learns of the task at once.
     """
-    entry = {f"steps.{position}": {"$literal": step_document(step)}}
-    waits = {"$eq": ["$waits_for", {"$literal": wait_target(step.kind, step.name)}]}
-    fields: dict[str, Any] = {}
-    if ids := chunk_ids(step.value):
-        queue = str(StoredQueue.parse(queue).large)
-        fields = {"queue": {"$literal": queue}, "chunks": with_chunks(ids)}
-    fields |= {
-        "received": received + 1,
-        "not_before": {"$cond": [waits, {"$min": ["$not_before", "$$NOW"]}, "$not_before"]},
-    }
-    if announces:
-        fields[WOKEN] = {"$cond": [waits, {"$literal": woken_value(received + 1, queue)}, f"${WOKEN}"]}
-    if step.is_progress:
-        fields["retries_base"] = {"$cond": ["$retries", "$retries", "$$REMOVE"]}
+    entry = f"steps.{position}"
+    is_awaited = {"$eq": ["$waits_for", {"$literal": wait_target(step.kind, step.name)}]}
     # Two stages, because an object would be merged into the one that it replaces.
-    return [{"$set": {**fields, **dict.fromkeys(entry, "$$REMOVE")}}, {"$set": entry}]
+    first: dict[str, Any] = {entry: "$$REMOVE"}
+    if ids := chunk_ids(step.value):
+        first |= {"queue": {"$literal": str(StoredQueue.parse(queue).large)}, "chunks": with_chunks(ids)}
+    fields = waking({"$or": [is_awaited, IS_RECEIVING]} if step.started_id else is_awaited, 1)
+    if not announces:
+        del fields[WOKEN]
+    if step.is_progress:
+        base = {"$cond": ["$retries", "$retries", "$$REMOVE"]}
+        # A call that ends beside a failing step must not give that step more retries.
+        fields["retries_base"] = {"$cond": [is_awaited, base, "$retries_base"]} if step.started_id else base
+    return [{"$set": first}, {"$set": {**fields, entry: {"$literal": step_document(step)}}}]
 
 
 def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[StoredStep]]:
@@ -241,6 +257,11 @@ def entries_of(field: str) -> dict[str, Any]:
     return {"$objectToArray": {"$cond": [{"$eq": [{"$type": f"${field}"}, "object"]}, f"${field}", {}]}}
 
 
+def text_of(value: str, otherwise: str) -> dict[str, Any]:
+    """Return the expression for a value as a string."""
+    return {"$convert": {"input": value, "to": "string", "onError": otherwise, "onNull": otherwise}}
+
+
 def signal_document(signal: Signal) -> dict[str, Any]:
     """Return the stored form of a signal."""
     return {name: value for name, value in vars(signal).items() if value}
@@ -254,12 +275,9 @@ def step_document(step: StoredStep) -> dict[str, Any]:
         document["signal"] = step.signal
     if step.taken:
         document["taken"] = signal_document(step.taken)
-    if step.signal_names:
-        document["signal_names"] = list(step.signal_names)
-    if step.children:
-        document["children"] = list(step.children)
-    if step.digests:
-        document["digests"] = list(step.digests)
+    for name in ("signal_names", "awaited", "chosen", "children", "digests"):
+        if name in document:
+            document[name] = list(document[name])
     if step.pages:
         document["pages"] = list(map(list, step.pages))
     return document
