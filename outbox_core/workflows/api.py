@@ -198,10 +198,14 @@ class _Steps:
         with _never_retried():
             if attempt is not None and not isinstance(log, EagerLog) and attempt.run is not log.run:
                 raise InvalidInputError(f"{what} is possible only in the run that has got it from `step.start`")
-            self._require_outside_steps(what)
             for name, value in options.items():
                 if not isinstance(value, bool):
                     raise InvalidInputError(f"{what}: {name} must be True or False, not {value!r:.80}")
+        try:
+            self._require_outside_steps(what)
+        except InvalidInputError as error:
+            log.gate.refuse(error)
+            raise
         log.table.open_calls.pop(key, None)
 
     def _revoke(self, key: StepKey, *, terminate: bool) -> Any:
