@@ -299,7 +299,7 @@ def _first_failure(chord: Chord, *, succeeded: bool) -> Part | None:
 def _resume_caller(task: _OwnTask, chord_id: str, chord: Chord, body: Any, failed: Part | None) -> timedelta:
     """Give the chord's outcome to the `step.call` that started it, and return how long to keep the chord."""
     outcome = results_of(task.app, chord) if failed is None else error_of_call(task.app, chord, failed)
-    step_has_value = end_call(task.app, task.attempt.run, body, chord_id, outcome)
+    step_has_value = end_call(task.app, task.attempt.run, body, chord_id, outcome, chord.ended_at)
     return DONE_TTL if step_has_value else RUN_TTL
 
 

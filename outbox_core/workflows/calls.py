@@ -46,6 +46,7 @@ from outbox_core.tasks.values.hashing import MAX_ITEMS, Given, hash_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+    from datetime import datetime
 
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.workflows.chords import Chord
@@ -196,7 +197,9 @@ def _task_ids(result: Any) -> Iterator[str]:
         result = result.parent
 
 
-def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list[Any] | BaseException) -> bool:
+def end_call(
+    app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list[Any] | BaseException, ended_at: datetime | None
+) -> bool:
     """Store a chord's results or its failure in its step, and return whether that has a value now. Safe to repeat."""
     task_id, call_id, is_group = body.args
     caller = run.store.effects.caller(task_id)
@@ -221,7 +224,8 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     value = outcome if is_group or isinstance(outcome, BaseException) else outcome[0]
     if body.options.get(_DROPS_RESULT) and not isinstance(outcome, BaseException):
         value = None
-    waiting = replace(step, chord_id=chord_id, error="", ended_claim="", at=run.now())
+    at = ended_at if ended_at and step.started_id else run.now()  # A `receive` compares it with other arrivals.
+    waiting = replace(step, chord_id=chord_id, error="", ended_claim="", at=at)
     ended = _ended(app, run, body.options["serializer"], waiting, value, used)
 
     ended_the_caller = caller.state == State.FAILED and step.ended_claim == caller.claim_id

@@ -90,6 +90,8 @@ class StepTable:
         """The calls that `start` has returned in this run. `Call.get` enters such a step again."""
         self.open_calls: dict[StepKey, None] = {}
         """Those that the task has neither awaited nor revoked, in order."""
+        self.open_until: dict[StepKey, datetime] = {}
+        """For started calls without a result, a time before which each is known not to have ended."""
         self.passed = 0
         """The number of steps that have given their value or their error to the task."""
         self._passed_at: datetime | None = None

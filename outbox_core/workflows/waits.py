@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.limits import as_duration
 from outbox_core.engine.workflows.paths import step_label
-from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import InvalidInputError, StepTimeoutError
 from outbox_core.tasks.signals.model import Signal
+from outbox_core.workflows import unseen
 from outbox_core.workflows.eager import EagerLog
 
 if TYPE_CHECKING:
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
 
 FOREVER = timedelta(days=36_500)
 _DELIVERY_CHECK = timedelta(seconds=1)
-_SEARCHED = 20
-"""How many of the first waiting signals with its names a wait checks for one that was sent in time."""
 
 
 def sleep(log: StepLog | EagerLog, step: StoredStep, duration: Duration | datetime) -> None:
@@ -123,12 +121,15 @@ def _await_first(
     deadline = first.at if first else None if takes_late else deadline
     take = partial(log.table.take_signal, step, names, deadline)
     if taken := take() or (names and not first and log.lingering.wait(take, step.until)):
+        if calls and taken.taken and taken.taken.at and unseen.has_earlier_call(log, calls, taken.taken.at):
+            _suspend(log, step, names, calls, log.now() + _DELIVERY_CHECK)
         log.turn.before_signal()
         log.writer.require_room(taken)
         return log.writer.record_taken(taken)
     now = log.now()
     if first:
-        if names and _may_have_earlier_signal(log, names, first.at):
+        is_second = unseen.has_earlier_call(log, calls, first.at)
+        if is_second or (names and unseen.may_have_earlier_signal(log, names, first.at)):
             _suspend(log, step, names, calls, now + _DELIVERY_CHECK)
         return log.writer.record_taken(replace(log.with_value(step, None), chosen=first.key))
     if log.table.has_closed_inbox and not calls:
@@ -140,8 +141,11 @@ def _await_first(
         deadline = deadline or step.receives_until
     elif takes_late and step.kind is StepKind.RECEIVE:  # Closing would fail the waiting signals of other names.
         searched = ()
-    has_waiting = bool(names or takes_late) and _may_have_waiting_signal(log, now - step.until, searched, deadline)
-    if has_waiting or _has_received_more(log):
+    if (
+        ((names or takes_late) and unseen.may_have_waiting_signal(log, now - step.until, searched, deadline))
+        or unseen.has_earlier_call(log, calls, step.until)
+        or unseen.has_received_more(log)
+    ):
         _suspend(log, step, names, calls, now + _DELIVERY_CHECK)
     return step
 
@@ -171,41 +175,6 @@ def _begin(log: StepLog | EagerLog, step: StoredStep) -> StoredStep:
         return step
     log.output.require_stored()  # The next run would not know that this run's output was refused.
     return log.writer.record(step)
-
-
-def _may_have_waiting_signal(
-    log: StepLog, overdue: timedelta, names: tuple[str, ...], deadline: datetime | None
-) -> bool:
-    """Look outside the window for a signal that may be in time, in the order in which one passes these places."""
-    store = log.run.store
-    task_id = log.run.effect.task_id
-    key = log.run.call.unique_key
-    if log.task.app.outbox._has_unrelayed_signal(log.run.effect, key, overdue):  # noqa: SLF001 - not for applications
-        return True
-    lines = [line_of_task(task_id), *([line_of_entity(key)] if key else ())]
-    for line in dict.fromkeys([*lines, *log.table.workflow.waiting_lines]):
-        waiting, _has_more = log.writer.patiently(partial(store.effects.waiting_signals, line, _SEARCHED, names))
-        if line.startswith(ENTITY_LINES):  # It can also have signals to the ids of earlier calls.
-            waiting = [one for one in waiting if one.task_id in {"", task_id}]
-        if any(not one.signal.is_after(deadline) for one in waiting):
-            return True
-    return False
-
-
-def _has_received_more(log: StepLog) -> bool:
-    """Return whether a signal or a call's result has reached the task that its run has not seen."""
-    current = log.writer.patiently(partial(log.run.store.effects.recipient, log.run.effect.task_id))
-    return current is not None and current.received != log.table.workflow.received
-
-
-def _may_have_earlier_signal(log: StepLog, names: tuple[str, ...], moment: datetime) -> bool:
-    """Look for a signal that was sent by a moment, but that the run has not seen. Other arrivals do not count."""
-    if _may_have_waiting_signal(log, log.now() - moment, names, moment):
-        return True
-    current = log.writer.patiently(partial(log.run.store.effects.caller, log.run.effect.task_id))
-    signals = current.workflow.signals.items() if current else ()
-    unseen = (signal for position, signal in signals if position not in log.table.workflow.signals)
-    return any(signal.name in names and not signal.is_after(moment) for signal in unseen)
 
 
 def _moment(step: StoredStep, given: Duration | datetime) -> datetime:

@@ -11,7 +11,8 @@ from celery.exceptions import Ignore, TaskRevokedError
 from outbox_core import Call
 from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, StepKind
 from outbox_core.engine.workflows.store.steps_mongo import StepWrites
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, RetryLater
+from outbox_core.workflows.calls import end_call
 from tests.workflows.small_pages import pages_of_two_steps
 from tests.workflows.started import Order
 
@@ -102,6 +103,24 @@ def test_a_signal_that_still_waits_in_its_line_precedes_a_later_call(order):
     effects.update_many({"bot_id": "outbox.signal"}, {"$set": {"not_before": held}})
     order.after(120)
     assert (order.state, order.done, order.after()) == ("suspended", ["a"], "stop")
+
+
+@pytest.mark.parametrize("rival", ["call", "signal", "timeout"])
+def test_a_call_counts_from_its_end_although_its_report_waits_behind_other_work(order, rival, monkeypatch):
+    def code(step):
+        calls = [step.start("late", order.job("b", 120 if rival == "call" else 900)), step.start("job", order.job("a"))]
+        return name_of(step.receive("first", [*calls, "stop"], timeout=120 if rival == "timeout" else None))
+
+    def wait_behind_other_work(app, run, body, chord_id, outcome, ended_at):
+        if outcome == ["a"] and run.now() < ended_at + timedelta(minutes=5):
+            raise RetryLater(timedelta(minutes=1), "other work")
+        return end_call(app, run, body, chord_id, outcome, ended_at)
+
+    monkeypatch.setattr("outbox_core.running.builtins.end_call", wait_behind_other_work)
+    order.run(code, 100)
+    if rival == "signal":
+        order.signal("stop")
+    assert order.after() == "job"
 
 
 def test_the_end_of_a_call_does_not_change_the_time_before_its_get(order):
@@ -408,7 +427,7 @@ def test_a_changed_workflow_is_held_whether_or_not_its_call_has_ended(order, cha
 
 
 def test_a_patch_before_a_start_is_false_whether_or_not_the_call_has_ended(order):
-    def code(step, is_new=False):
+    def code(step, *, is_new=False):
         if not is_new:
             step.start("job", order.job("a", 600))
             return order.task.retry(countdown=60)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from enum import StrEnum
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple
@@ -81,6 +81,8 @@ class Chord:
     parts: Mapping[str, Part]
     """The parts of the members that have ended, by task id."""
     head: ChordHead
+    ended_at: datetime | None = None
+    """When the last of the members in `parts` ended. 0.9.0 does not store it."""
 
 
 @dataclass(frozen=True, slots=True)

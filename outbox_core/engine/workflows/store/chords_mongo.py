@@ -13,7 +13,7 @@ from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import RUN_TTL, SHORTEST_RETENTION
-from outbox_core.common.payload import stored_ids, stored_text
+from outbox_core.common.payload import stored_ids, stored_text, stored_time
 from outbox_core.engine.model.effect import id_taken
 from outbox_core.engine.model.outcomes import DELIVERED, TransitionValues
 from outbox_core.engine.model.states import CHECKED, State
@@ -213,7 +213,8 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
         case Part():
             # The upsert inserts only if the chord has expired, or if the member has not been added to it yet.
             on_insert = {"task_id": write.task_id, "expires_at": now + RUN_TTL}
-            yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, write.task_id), _part_values(write), on_insert)
+            values = {**_part_values(write), "ended_at": now}
+            yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, write.task_id), values, on_insert)
         case ChordEnded(_, succeeded, keep, round_id, body, has_tags):
             ended: dict[str, Any] = {"succeeded" if succeeded else "failed": True}
             if round_id:
@@ -264,7 +265,8 @@ def _chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | Non
     added.sort(key=lambda member: member["added_at"])
     ended = [member for member in members if member.get("waiting") is not True]
     parts = {member["task_id"]: _part(chord_id, member) for member in ended}
-    return Chord(own["body"], [*shape, *(member["task_id"] for member in added)], parts, decode_head(own))
+    ended_at = max(filter(None, (stored_time(member, "ended_at") for member in ended)), default=None)
+    return Chord(own["body"], [*shape, *(member["task_id"] for member in added)], parts, decode_head(own), ended_at)
 
 
 def decode_head(own: Mapping[str, Any]) -> ChordHead:
