@@ -174,6 +174,9 @@ USES = (
     # Python
     Uses("asyncio", "_set_running_loop"),
     Uses("asyncio:Future", "_callbacks"),
+    Uses("asyncio:TaskGroup", in_code="_on_completed_fut"),
+    Uses("asyncio:Timeout", "_on_timeout"),
+    Uses("asyncio.tasks", "_release_waiter"),
     Uses("importlib", "_bootstrap"),
     Uses("importlib._bootstrap", "_module_locks", "_initializing"),
     Uses("logging", "_handlerList"),

@@ -253,6 +253,15 @@ EXAMPLES = {
         """,
         "deployment",
     ),
+    "wait-in-timeout": example("""
+        import asyncio
+
+        @app.task(bind=True)
+        async def hold(self):
+            await asyncio.wait_for(self.step.wait_for("paid"), 600)
+
+        hold.delay()
+    """),
     "workflow-changed": example("""
         flags = {"review": True}
 

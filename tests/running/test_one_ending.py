@@ -115,6 +115,14 @@ def test_an_undo_follows_the_thread_of_its_step(shop, pool, how, stop):
     assert [what for what in shop.notes() if what in {"rent ended", "undo"}] == ["rent ended", "undo"]
 
 
+def test_a_worker_fails_only_the_wait_that_is_inside_a_timeout(shop):
+    shop.worker("-Pthreads")
+    inside, outside = (shop.limited.delay(around_wait=one) for one in (True, False))
+    assert [ended(shop, one)[1] for one in (inside, outside)] == ["FAILURE", "SUCCESS"]
+    assert "[wait-in-timeout:limited]" in str(inside.result)
+    assert shop.row(inside)["claims"] == 1
+
+
 def test_thread_outlives_run_fires(shop):
     worker = shop.worker("-Pthreads")
     assert ended(shop, shop.impatient.delay(0.1))[1] == "FAILURE"

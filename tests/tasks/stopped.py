@@ -82,6 +82,12 @@ def register(app):  # noqa: C901 - a list of tasks
     async def impatient(self, seconds):
         await asyncio.wait_for(asyncio.to_thread(hold, self, "impatient", self.request), seconds)
 
+    @app.task(name="limited", autoretry_for=(Exception,), **options)
+    async def limited(self, *, around_wait):
+        await asyncio.wait_for(self.step.run("quick", asyncio.sleep, 0), 60)
+        async with asyncio.timeout(60 if around_wait else None):
+            await self.step.sleep("nap", 0.1)
+
     @app.task(name="sync", ignore_result=True, **options)
     def sync(self, page):
         note(self, "page")

@@ -28,6 +28,7 @@ from outbox_core.common.times import real_monotonic
 from outbox_core.common.user_code import reraise_shutdown, stops_greenlet
 from outbox_core.engine.model.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.branches import Branches, current_branches
+from outbox_core.engine.run.timers import TIMEOUT_CALLBACKS
 from outbox_core.errors import BotOverstayedError, InvalidInputError, RunCancelledError
 
 if TYPE_CHECKING:
@@ -127,6 +128,15 @@ def _create_task(factory: Any, loop: asyncio.AbstractEventLoop, coroutine: Any, 
     return task
 
 
+def _schedule(original: Callable[..., Any], /, *args: object, **options: object) -> object:
+    """Call `call_at` or `call_later`, and record a timeout. In uvloop, one that is due at once has no `when`."""
+    handle = original(*args, **options)
+    is_timeout = len(args) > 1 and getattr(args[1], "__qualname__", "") in TIMEOUT_CALLBACKS
+    if is_timeout and hasattr(handle, "when") and (branches := current_branches.get()) is not None:
+        branches.add_timeout(handle)
+    return handle
+
+
 def _hide_from_other_greenlets() -> None:
     """Make the running loop visible only to the current greenlet, by swapping it at each switch.
 
@@ -167,14 +177,20 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _prepare(loop: asyncio.AbstractEventLoop, executor: Executor | None = None) -> ExitStack:
-    """Make a loop record each run's branches, and keep real time under freezegun. Closing the result undoes that.
+    """Make a loop record each run's branches and timeouts, and keep real time under freezegun, until the result closes.
 
     Runs use `executor`, if it is given, in place of the loop's default one.
     """
     undo = ExitStack()
     undo.callback(loop.set_task_factory, loop.get_task_factory())
     loop.set_task_factory(partial(_create_task, loop.get_task_factory()))
-    methods = {"run_in_executor": partial(_run_in_executor, loop.run_in_executor, executor), "time": real_monotonic}
+    methods = {
+        "run_in_executor": partial(_run_in_executor, loop.run_in_executor, executor),
+        "call_at": partial(_schedule, loop.call_at),
+        "time": real_monotonic,
+    }
+    if not isinstance(loop, asyncio.BaseEventLoop):  # In uvloop, it does not use `call_at`.
+        methods["call_later"] = partial(_schedule, loop.call_later)
     undo.callback(vars(loop).update, {name: vars(loop)[name] for name in methods if name in vars(loop)})
     for name, method in methods.items():
         vars(loop)[name] = method
