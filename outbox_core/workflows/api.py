@@ -37,6 +37,7 @@ from outbox_core.workflows.eager import EagerLog
 from outbox_core.workflows.gate import Suspension
 from outbox_core.workflows.options import StepOptions, step_options
 from outbox_core.workflows.started import Call
+from outbox_core.workflows.timers import check_timers
 from outbox_core.workflows.transactions import transact_async
 
 if TYPE_CHECKING:
@@ -503,6 +504,7 @@ class AsyncSteps(_Steps):
     async def _after_yielding(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:
         """Yield first, so that an overlapping wait is refused. Awaiting a thread that has finished may not yield."""
         await asyncio.sleep(0)
+        check_timers(self._log, step)
         return await self._unless_ended(function, step, *args)
 
     async def _unless_ended(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:
