@@ -119,9 +119,11 @@ class MongoEffectStore(
         for start in range(0, len(tasks), size):
             some = tasks[start : start + size]
             positions = self._positions(some, now, transaction, in_application=in_application)
-            inserted = self._insert_tasks(
+            inserted, existing = self._insert_tasks(
                 some, positions, now, transaction, holders or {}, marks=in_application and marks
             )
+            if existing and (transaction is None or in_application):  # Any other transaction has locked the tally.
+                self._remove_from_tallies(existing)
             duplicates |= inserted.duplicates
             claimed += inserted.claimed
         if duplicates and (parts := self._parts_of_duplicates(tasks, duplicates)):
@@ -139,8 +141,11 @@ class MongoEffectStore(
         holders: Mapping[str, Holder],
         *,
         marks: bool,
-    ) -> Enqueued:
-        """Insert one batch of tasks. A task whose id exists is a duplicate, unless it takes over a replaced task."""
+    ) -> tuple[Enqueued, list[NewTask]]:
+        """Insert one batch of tasks, and also return those whose ids existed.
+
+        Such a task is a duplicate, unless it takes over a replaced task.
+        """
         session = session_of(transaction)
         effects = collection_in(transaction, self._effects)
         revocations = self.revocations_of(tasks)
@@ -156,7 +161,8 @@ class MongoEffectStore(
         successors = [(tasks[index], positions[index]) for index in stored if tasks[index].takes_over]
         taken_over = self._take_over(effects, successors, now, revocations, transaction) if successors else set()
         claimed = [decode_effect(documents[index]) for index in held if index not in stored]
-        return Enqueued(now, frozenset(tasks[index].task_id for index in stored) - taken_over, claimed=claimed)
+        existing = [tasks[index] for index in stored]
+        return Enqueued(now, frozenset(task.task_id for task in existing) - taken_over, claimed=claimed), existing
 
     def _take_over(
         self,

@@ -231,9 +231,13 @@ class _Question:
             self._delivery_id = effects.left_signal(self._left_by, self._signal_id)
         for delivery in fetched.tasks([self._delivery_id], target.tenant_id) if self._delivery_id else ():
             if delivery.state == State.FAILED:
-                raise CallEndedError(
+                error = CallEndedError(
                     f"task {target.bot_id} has not read the signal; the failed call {delivery.task_id} has it"
                 )
+                # A cancelled call may have acted on a signal before it could store that it had read it.
+                left_by = fetched.tasks([self._left_by], target.tenant_id) if self._left_by else ()
+                error.was_delivered = any(task.was_cancelled for task in left_by)
+                raise error
 
     @property
     def _key(self) -> tuple[str, str]:

@@ -158,11 +158,12 @@ class Sending:
             if first := self._waiting(tenant, delivery):
                 return self._compare(*first)
             raise
+        # Once it is stored, the signal is accepted even if the inbox has just closed. It cannot be taken back, because
+        # the line's holder may have read it, and another sender of its id may have been told that it is stored.
+        self.may_repeat = True
         duplicates = enqueue_tasks(self.store, self.runtime, [delivery], self.within)
-        if self.within is None and not tenant.effects.keep_inbox_open(recipient.task_id):
-            recipient = find_recipient(self.store, recipient.tenant_id, recipient.task_id, self.signal.signal_id, None)
-            if not recipient.has_signal:
-                require_unfinished(recipient)
+        if self.within is None:
+            tenant.effects.keep_inbox_open(recipient.task_id)
         if duplicates and (first := self._waiting(tenant, delivery)):
             return self._compare(*first)
         return None  # Another signal with its id may still be delivered before it.

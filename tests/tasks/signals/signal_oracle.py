@@ -170,13 +170,16 @@ class History:
     def keeps_open(self, accepted):
         """Return whether a signal's sender has been told that the inbox of its call was still open.
 
-        It has not if the signal has waited for a commit or the relay, or if another attempt may have stored it.
+        It has not if the signal has waited for a commit or the relay, or if another attempt may have stored it. Nor has
+        it if the call has closed its inbox during the attempt.
         """
         earlier = [one for one in self.of("sending") if one["position"] < accepted["position"]]
         attempts = [one for one in earlier if one["signal"] == accepted["signal"] and one["how"] != "rollback"]
         may_follow_rows = any(one["how"] == "sql" for one in earlier)
         is_direct = accepted["how"] in _OUTSIDE_TRANSACTIONS and not may_follow_rows
-        return bool(accepted["to"]) and is_direct and len(attempts) == 1
+        during = self.entries[accepted["began"] : accepted["position"]]
+        has_closed = any(one["kind"] == "saw" and one["call"] == accepted["to"] and _closes(one) for one in during)
+        return bool(accepted["to"]) and is_direct and len(attempts) == 1 and not has_closed
 
     def calls(self):
         """Each call begins with the sender's arguments, after the end of the one before it, and everything ends."""

@@ -4,18 +4,24 @@ import pytest
 
 from outbox_core import CallEndedError
 from outbox_core.wiring import Wiring
+from tests.workflows.releases import OPERATOR
 
 pytestmark = pytest.mark.promise("T13")
 
 
-def test_an_ask_was_delivered_although_the_cancelled_call_has_left_its_signal(timed, kit, monkeypatch):
+@pytest.mark.parametrize("how", ["revoke", "cancel"])
+@pytest.mark.parametrize("has_line", [False, True])
+def test_an_ask_was_delivered_although_the_cancelled_call_has_left_its_signal(timed, kit, monkeypatch, how, has_line):
     outbox, settle = timed.app.outbox, Wiring._settle_in_test
     task = timed.flow(lambda task, _key: task.step.sleep("busy", 60), unique_key=str, unique_until="finished")
     task_id = task.delay("ann").id
     kit.run_for("1s")
+    if has_line:
+        outbox.run_in_transaction("default", lambda _: outbox.signal(task_id, "other"))
 
     def cancel_first(self):
-        outbox.revoke(task_id)
+        settle(self)
+        outbox.revoke(task_id) if how == "revoke" else outbox.find_tasks(task_id).change("cancel", **OPERATOR)
         return settle(self)
 
     monkeypatch.setattr(Wiring, "_settle_in_test", cancel_first)

@@ -5,8 +5,11 @@ A sender has no claim. Its write instead depends on the task's `received` count,
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.payload import stored_text
@@ -17,14 +20,13 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
-from outbox_core.engine.mongo.transactions import session_of
+from outbox_core.engine.mongo.transactions import blocked_as_contention, session_of
 from outbox_core.engine.store.base import first_of_tenant
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import NOT_RELAYED, RESULTS
-from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, line_of_entity, line_of_task
+from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, Amount, line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import Recipient
 from outbox_core.engine.workflows.store.inbox_codec import (
-    IS_CLOSED,
     KEPT_OPEN,
     MOVED,
     RECEIVED,
@@ -32,6 +34,7 @@ from outbox_core.engine.workflows.store.inbox_codec import (
     summary_fields,
     takes_signal,
 )
+from outbox_core.engine.workflows.store.lines_mongo import tally_fields
 from outbox_core.engine.workflows.store.steps_codec import (
     CONTINUED,
     RECEIPT_FIELDS,
@@ -40,13 +43,14 @@ from outbox_core.engine.workflows.store.steps_codec import (
     has_receipts,
     signal_receipt_key,
 )
-from outbox_core.errors import ContentionError, InvalidInputError
+from outbox_core.errors import ContentionError, InvalidInputError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.workflows.signal_lines import WaitingSignal
     from outbox_core.engine.workflows.steps import Signal
 
@@ -215,9 +219,24 @@ class Inboxes(UniqueKeys):
             return not list(self._effects.with_options(read_concern=LOCAL).aggregate(pipeline, hint="ordered"))
 
     def keep_inbox_open(self, task_id: str) -> bool:
-        """Make `close_inbox` fail in the task's current run. Returns False if the inbox is closed already."""
-        query = {**self._task(task_id), "$or": [{"$expr": {"$not": [IS_CLOSED]}}, CONTINUED]}
+        """Make `close_inbox` fail in the task's current run. Returns False if the task does not exist."""
+        query = self._task(task_id)
         return self._update(query, [{"$set": {KEPT_OPEN: "$claim_id"}}])
+
+    def _remove_from_tallies(self, repeated: Sequence[NewTask]) -> None:
+        """Subtract the signals that were added to the tallies of their lines, and then found to be stored already."""
+        writes = [
+            UpdateOne(
+                {"_id": join_key(task.tenant_id, task.key.name), "tenant_id": task.tenant_id},
+                [{"$set": tally_fields(Amount(-1, -task.waiting_signal.value_size))}],
+                hint=BY_ID,
+            )
+            for task in repeated
+            if task.key and task.waiting_signal
+        ]
+        if writes:
+            with suppress(TransientError), translated(), blocked_as_contention():  # A later count corrects the tally.
+                self._database["ordering_keys"].bulk_write(writes)
 
     def note_waiting_line(self, task_id: str, line: str) -> None:
         """Tell a task to wake the holder of a line when it needs a signal, and when it ends.

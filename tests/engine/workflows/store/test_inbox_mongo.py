@@ -81,7 +81,6 @@ def test_the_closing_for_an_outcome_and_the_refusal_to_close_end_with_their_clai
     held = claim(harness.acme, 1, DAY)
     assert effects.recipient("flow").takes_signals
     assert close(harness, held)
-    assert not effects.keep_inbox_open("flow")
 
 
 @pytest.mark.parametrize(
@@ -116,3 +115,16 @@ def test_a_line_is_busy_until_its_last_signal_has_moved(harness, effects, line):
         effects.unblock()
     effects.finish_signals(line, effects.waiting_signals(line, 1)[0])
     assert (effects.recipient("flow").is_line_busy, effects.recipient("flow").line) == (False, line_of_entity("key"))
+
+
+@pytest.mark.parametrize("is_in_transaction", [False, True])
+def test_a_repeated_signal_is_in_the_tally_once(harness, effects, is_in_transaction):
+    calls = [delivery_call("acme", "flow", "", Signal(signal_id, "item", "12")) for signal_id in "aab"]
+    effects.enqueue(calls[:1])
+    if is_in_transaction:
+        with harness.acme.transactions.begin() as transaction:
+            effects.enqueue(calls, transaction, in_application=True)
+            transaction.commit()
+    else:
+        effects.enqueue(calls)
+    assert effects.waiting_amount(line_of_task("flow")) == (2, 4)
