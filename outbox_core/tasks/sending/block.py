@@ -45,14 +45,14 @@ if TYPE_CHECKING:
 
 current_batch: ContextVar[TaskBlock | None] = ContextVar("outbox_batch", default=None)
 
-_plain_batches: ContextVar[tuple[TaskBlock, ...]] = ContextVar("outbox_plain_batches", default=())
-"""The enclosing batches without a transaction. Unlike `current_batch`, a step or `outside_transaction` keeps them."""
+_batches: ContextVar[tuple[TaskBlock, ...]] = ContextVar("outbox_batches", default=())
+"""The enclosing batches, outermost first. Unlike `current_batch`, a step or `outside_transaction` keeps them."""
 
 
-def flush_enclosing_signals() -> None:
-    """Store the signals that the enclosing batches without a transaction have buffered, so that none is overtaken."""
-    for batch in _plain_batches.get():
-        batch.flush_signals()
+def flush_enclosing_signals(within: object = None) -> None:
+    """Store the signals that the enclosing batches have buffered, so that one sent `within` overtakes none of them."""
+    for batch in _batches.get():
+        batch.flush_signals(within)
 
 
 class TaskBlock:
@@ -81,7 +81,6 @@ class TaskBlock:
         self._has_signals = False
         self._writing = threading.RLock()
         """Keeps the writes in order, because threads with a copy of the context can each make one."""
-        self._outer: TaskBlock | None = None
         self.recipients: dict[object, Allowance] = {}
         """The tasks and entities that the block has signalled; see `tasks/signals/batching.py`."""
         self.refusal: Exception | None = None
@@ -125,14 +124,12 @@ class TaskBlock:
         self._has_signals = True
         return self.add(self._write, [signal], self._within)
 
-    def flush_signals(self) -> None:
-        """Store the signals that this block and those around it have buffered, because a later one is sent at once.
+    def flush_signals(self, within: object) -> None:
+        """Store the buffered signals, because a later one is sent at once, unless they are in another transaction.
 
         That signal blocks its thread anyway, so this also applies to `async with`.
         """
-        if self._outer is not None:
-            self._outer.flush_signals()
-        if self._open and self._has_signals:
+        if self._open and self._has_signals and (self._within is None or self._within is within):
             self._flush(self._within)
 
     @property
@@ -183,10 +180,9 @@ class TaskBlock:
         if self._awaited or (self._buffered and not is_sql_transaction(self._within)):
             self._stack.enter_context(assigned(enclosing_blocks, (*enclosing_blocks.get(), self._unwritten)))
         if (self._buffered or self._awaited) and not is_sql_transaction(self._within):
-            self._open, self._outer = True, current_batch.get()
+            self._open = True
             self._stack.enter_context(assigned(current_batch, self))
-            if self._within is None:
-                self._stack.enter_context(assigned(_plain_batches, (*_plain_batches.get(), self)))
+            self._stack.enter_context(assigned(_batches, (*_batches.get(), self)))
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         with self._close(kind):

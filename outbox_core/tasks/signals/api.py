@@ -14,10 +14,7 @@ from outbox_core.engine.keys.unique import unique_of
 from outbox_core.engine.run.replaying import is_replaying
 from outbox_core.engine.run.running import current_tenant, tenants_to_search
 from outbox_core.engine.workflows.signal_lines import delivery_call, entity_delivery, line_of_entity
-from outbox_core.engine.workflows.steps import (
-    Signal,
-    require_name,
-)
+from outbox_core.engine.workflows.steps import Signal, require_name
 from outbox_core.errors import (
     AccessDeniedError,
     CallEndedError,
@@ -51,11 +48,13 @@ from outbox_core.tasks.threads import check_thread_lookup
 from outbox_core.tasks.unstored import Unstored, Waits, find_unstored, store_batched
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Container, Iterable
     from datetime import timedelta
 
     from outbox_core.engine.model.effect import Effect, NewTask
     from outbox_core.engine.workflows.steps import Recipient
+
+    _NewSending = Callable[[Signal, Container[str]], Sending]
 
 
 @dataclass
@@ -134,52 +133,55 @@ class SignalMethods(OutboxBase):
         within = transaction_of(session, self)
         if within is None:
             check_outside_transactions(self, [signal.name])
+        sending = partial(self._sending, within=within, asking=asking, may_repeat=may_repeat)
         with self._limited_waits():
-            if not isinstance(target, str):
-                signal = with_call(signal, target)
-            sending = partial(self._sending, signal, within, asking, may_repeat=may_repeat)
-            if not isinstance(target, str):
-                return self._signal_entity(target, signal, within, sending)
-            return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within, sending)
+            if isinstance(target, str):
+                return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within, sending)
+            return self._signal_entity(target, with_call(signal, target), within, sending)
 
-    def _sending(self, signal: Signal, within: object, asking: Asking | None, *, may_repeat: bool) -> Sending:
+    def _sending(
+        self, signal: Signal, checked: Container[str], *, within: object, asking: Asking | None, may_repeat: bool
+    ) -> Sending:
         """This opens the store, which a sender that has only PostgreSQL does not reach."""
         sending = Sending(self.store, self.runtime, signal, within, may_repeat)
         if self._has_sql_calls:
-            sending.follows_rows = partial(self._has_rows_for, is_in_transaction=within is not None)
+            sending.follows_rows = partial(self._has_rows_for, checked)
         if asking:
             asking.sending = sending
         return sending
 
-    def _has_rows_for(self, task: Recipient, *, is_in_transaction: bool) -> bool:
-        """A signal outside a transaction has already looked for the rows with its own address."""
+    def _has_rows_for(self, checked: Container[str], task: Recipient) -> bool:
+        """Look for the rows of a task's signals, except by the texts that the sender has `checked` already."""
         of_entity = [text_of_ordering_key(line_of_entity(task.unique_key))] if task.unique_key else []
-        return bool((of_entity or is_in_transaction) and self._rows_wait([text_of_signals(task.task_id), *of_entity]))
+        texts = [text for text in (text_of_signals(task.task_id), *of_entity) if text not in checked]
+        return bool(texts and self._rows_wait(texts))
 
-    def _signal_entity(
-        self, call: NewTask, signal: Signal, within: object, sending: Callable[[], Sending]
-    ) -> bool | None:
+    def _signal_entity(self, call: NewTask, signal: Signal, within: object, sending: _NewSending) -> bool | None:
+        texts = []
         if self._has_sql_calls or is_sql_transaction(within):
-            delivery = entity_delivery(call, unique_of(call).key, signal, self.runtime.entropy.token())
+            key, delivery_id = unique_of(call).key, self.runtime.entropy.token()
+
+            def delivery() -> NewTask:
+                return entity_delivery(call, key, signal, delivery_id)
 
             def rows() -> Iterable[str]:
-                return _after_batches(encode_calls([delivery]))
+                return _after_batches(encode_calls([delivery()]))
 
             if self._stored_in_sql(within, rows):
                 return None
-            texts = texts_of_keys([call, delivery])
+            texts = [*texts_of_keys([call]), text_of_ordering_key(line_of_entity(key))]
             if within is None:
                 is_in_sql = self._stored_behind_rows(texts, rows, can_wait=True)
             else:  # A MongoDB transaction cannot add a row.
                 is_in_sql = False if self._rows_wait(texts) is False else None
             if is_in_sql is None:
-                flush_enclosing_signals()
-                enqueue_tasks(self.store, self.runtime, [awaiting_relay(delivery)], within)
+                flush_enclosing_signals(within)
+                enqueue_tasks(self.store, self.runtime, [awaiting_relay(delivery())], within)
             if is_in_sql is not False:
                 return None
-        return send_to_entity(sending(), call)
+        return send_to_entity(sending(signal, texts), call)
 
-    def _store_signal(self, sent: SqlSignal, within: object, sending: Callable[[], Sending]) -> bool | None:
+    def _store_signal(self, sent: SqlSignal, within: object, sending: _NewSending) -> bool | None:
         store_batched(sent.task_id)
 
         def rows() -> Iterable[str]:
@@ -191,7 +193,9 @@ class SignalMethods(OutboxBase):
         texts = list(dict.fromkeys(text for tenant_id in searched for text in texts_about(sent.task_id, tenant_id)))
         if within is None and self._stored_behind_rows(texts, rows):
             return None
-        send = partial(send_to_task, sending(), sent.tenant_id, sent.task_id)
+        send = partial(
+            send_to_task, sending(sent.signal, texts if within is None else ()), sent.tenant_id, sent.task_id
+        )
         try:
             with suppress(EffectNotFoundError):
                 return send()

@@ -129,7 +129,7 @@ class _Question:
         self._has_chosen_id = signal_id is not None
         self._answer = Answer(outbox.runtime.entropy.token() if signal_id is None else as_id(signal_id))
         self._has_signal: bool | None = None
-        self._tenant = None if tenant is None else as_id(tenant)
+        self._tenant = (None if tenant is None else as_id(tenant)) if isinstance(target, str) else target.tenant_id
         self._task_id = target if isinstance(target, str) else ""
         """For an entity, the call that has the signal. It is "" while the signal waits in the entity's line."""
         self._is_found = False
@@ -139,8 +139,6 @@ class _Question:
         self._left_by = ""
         """The entity's call that has ended without reading the signal, until the signal has been found again."""
         self._asking = Asking(may_repeat=self._has_chosen_id or is_made_by_task())
-        if not isinstance(target, str):
-            self._tenant = target.tenant_id
         self._timeout_s = as_duration(timeout, "timeout").total_seconds()
         self._began_at = real_monotonic()
         self._has_failed = False
@@ -263,10 +261,10 @@ class _Question:
         if answer.reply or not answer.has_ended:
             return answer.reply
         ended = self._outbox.tenant(self._tenant or "").effects.recipient(self._task_id, signal_id=self._signal_id)
-        if isinstance(self._target, str) or ended is None or ended.holds_signal or ended.revoked or ended.is_erased:
+        is_entity = not isinstance(self._target, str)
+        if not is_entity or ended is None or ended.holds_signal or ended.revoked or ended.is_erased:
             error = CallEndedError(f"task {self._task_id} has ended without replying")
             # An entity's call is followed only if it has had the signal, which leaves it when it is cancelled.
-            is_entity = not isinstance(self._target, str)
             error.was_delivered = is_entity or ended is None or ended.has_signal or ended.is_erased
             raise error
         self._left_by, self._task_id, self._delivery_id, self._is_found = self._task_id, "", "", False

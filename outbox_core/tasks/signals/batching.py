@@ -60,7 +60,7 @@ def _send(
 ) -> bool | None:
     batch = current_batch.get()
     if batch is None:
-        flush_enclosing_signals()
+        flush_enclosing_signals(sending.within)
         return send_now()
     key = (sending.store, current_tenant.get(), *whom)
     signal, known = sending.signal, batch.recipients.get(key)
@@ -70,8 +70,7 @@ def _send(
         signal_ids.add(signal.signal_id)
     if may_wait and _buffered(batch, key, sending, call):
         return None
-    flush_enclosing_signals()  # It may be for the same task as one of them.
-    batch.flush_signals()
+    flush_enclosing_signals(sending.within)  # It may be for the same task as one of them.
     outcome = send_now()
     if sending.tenant_id:
         batch.recipients[key] = Allowance(sending.tenant_id, sending.task_id if call is None else "", signal_ids)
@@ -84,7 +83,7 @@ def _buffered(batch: TaskBlock, key: object, sending: Sending, call: NewTask | N
         return False
     if known.room.signals < 1 or known.room.size < signal.value_size:
         if known.line:  # The new count must include them.
-            batch.flush_signals()
+            flush_enclosing_signals(sending.within)
         try:
             known = _look(sending, known, call)
         except OutboxError:  # Sending it at once retries, and knows a repetition, which is not refused.
@@ -98,13 +97,12 @@ def _buffered(batch: TaskBlock, key: object, sending: Sending, call: NewTask | N
 def _look(sending: Sending, known: Allowance, call: NewTask | None) -> Allowance:
     """Raises as the signal would outside a block."""
     tenant = sending.store.tenant(known.tenant_id)
-    recipient: Recipient | None
-    if call is None:
-        task = find_recipient(sending.store, known.tenant_id, known.task_id, "", sending.within)
-        require_unfinished(task)
-        recipient, line = task, task.line
-    else:
+    if call is not None:
         recipient, line = tenant.effects.entity(unique_of(call).key).call, line_of_entity(unique_of(call).key)
+    else:
+        recipient = find_recipient(sending.store, known.tenant_id, known.task_id, "", sending.within)
+        require_unfinished(recipient)
+        line = recipient.line
     room = Amount(MAX_UNREAD, MAX_UNREAD_BYTES)
     if sending.within is None:
         room = room_for(sending.signal, tenant, line, recipient)

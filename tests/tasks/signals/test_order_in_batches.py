@@ -96,3 +96,18 @@ def test_a_signal_in_a_sql_transaction_follows_the_buffered_ones(timed, kit, sen
             table.relay()
         kit.run_for("1s")
     assert read == [0, 1, 2, 3]
+
+
+def test_a_signal_follows_those_of_an_outer_batch_in_its_transaction(timed, kit, send, read):
+    outbox = timed.app.outbox
+
+    def body(_transaction):
+        with outbox.batch():
+            send(0, 1, 2)
+            with outbox.batch():
+                send(3, 4)
+            send(5)
+
+    outbox.run_in_transaction("default", body)
+    kit.run_for("1s")
+    assert read == list(range(6))

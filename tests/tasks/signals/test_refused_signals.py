@@ -6,6 +6,7 @@ from contextvars import Context
 import pytest
 
 from outbox_core import InboxFullError
+from outbox_core.engine.model.effect import Unblocked
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.errors import TransientError
 from tests.tasks.signals import boxes
@@ -44,7 +45,10 @@ def test_a_signal_that_joins_the_line_as_the_inbox_closes_is_accepted(box, monke
     send(box.outbox, "directly", task_id, range(4))
     before_next(monkeypatch, "enqueue", box.read)
     assert box.outbox.signal(task_id, "add", 4) is None
-    before_next(monkeypatch, "waiting_signals", lambda: box.read("6s" if is_replaced else "1s"))
+    if is_replaced:  # The holder of the line runs only after the replacement.
+        with monkeypatch.context() as patch:
+            patch.setattr(MongoEffectStore, "unblock", lambda *_, **__: Unblocked(frozenset(), [], []))
+            box.read("10s")
     read = box.read("10s")
     failed = list(box.outbox.find_tasks(name="outbox.signal", state="failed"))
     assert (read, len(failed)) == (([[0, 1, 2, 3, 4]], 0) if is_replaced else ([], 1))

@@ -94,20 +94,21 @@ class Inboxes(UniqueKeys):
         """Like `recipient`, for a signature. One command finds an unfinished call that has the `likely_id`."""
         own = {"tenant_id": self._tenant, "unique_key": {"$in": [unique_key], "$gt": ""}, "revoked": {"$ne": True}}
         unfinished = {"state": {"$in": [state.value for state in UNFINISHED]}}
+        lines = [line_of_task(likely_id)] if likely_id else []
         for terms in (unfinished, {"state": State.FAILED.value, "undone_by": None}):
-            if call := self._recipient(own | terms, [line_of_task(likely_id)], signal_id, None):
+            if call := self._recipient(own | terms, lines, signal_id, None):
                 is_known = call.is_line_busy or call.task_id == likely_id
                 return Entity(call if is_known else replace(call, is_line_busy=not self.are_lines_empty(call)))
         key = {"_id": {"$in": [join_key(self._tenant, unique_key)]}, "tenant_id": self._tenant}
         keys = self._database[UNIQUE_KEYS].with_options(codec_options=TOLERANT, read_concern=LOCAL)
         with translated():
             found = list(keys.aggregate([{"$match": key}, *newest_task((), [*TASK_FIELDS, "revoked_at"])], hint="_id_"))
-        for document in (task for one in found for task in one["tasks"]):
-            last = StoredEffect(document)
-            if self._takes_calls(document, None):
-                return Entity(self.recipient(last.task_id, signal_id=signal_id))
-            return Entity(None, last.task_id, last.revoked_at or last.done_at or last.updated_at, last.was_cancelled)
-        return Entity()
+        if not (found and found[0]["tasks"]):
+            return Entity()
+        last = StoredEffect(found[0]["tasks"][0])
+        if self._takes_calls(last.document, None):
+            return Entity(self.recipient(last.task_id, signal_id=signal_id))
+        return Entity(None, last.task_id, last.revoked_at or last.done_at or last.updated_at, last.was_cancelled)
 
     def _recipient(
         self, query: Mapping[str, Any], lines: Sequence[str], signal_id: str, transaction: Transaction | None
@@ -180,9 +181,7 @@ class Inboxes(UniqueKeys):
     def signal_receipts(self, task_id: str, signal_ids: Collection[str]) -> dict[str, str]:
         """Return the names of those of the signals that a task has read, and no longer has in its document, by id."""
         keys = {signal_receipt_key(task_key(self._tenant, task_id), one): one for one in signal_ids}
-        found = self._find(
-            RESULTS, {"_id": {"$in": list(keys)}}, ["value"], hint=[("_id", 1)], batch_size=len(keys) + 1
-        )
+        found = self._find(RESULTS, {"_id": {"$in": list(keys)}}, ["value"], hint=BY_ID, batch_size=len(keys) + 1)
         return {keys[receipt["_id"]]: stored_text(receipt, "value") for receipt in found}
 
     def deliver(self, recipient: Recipient, signals: Sequence[Signal], *, drained_line: str = "") -> bool:
@@ -220,8 +219,7 @@ class Inboxes(UniqueKeys):
 
     def keep_inbox_open(self, task_id: str) -> bool:
         """Make `close_inbox` fail in the task's current run. Returns False if the task does not exist."""
-        query = self._task(task_id)
-        return self._update(query, [{"$set": {KEPT_OPEN: "$claim_id"}}])
+        return self._update(self._task(task_id), [{"$set": {KEPT_OPEN: "$claim_id"}}])
 
     def _remove_from_tallies(self, repeated: Sequence[NewTask]) -> None:
         """Subtract the signals that were added to the tallies of their lines, and then found to be stored already."""
