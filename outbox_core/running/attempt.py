@@ -29,7 +29,6 @@ from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.engine.model.cancellation import StopCheck
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import (
-    RAISED,
     Delivered,
     Dropped,
     DropReason,
@@ -88,8 +87,6 @@ if TYPE_CHECKING:
 
 REVOKED = Dropped(DropReason.REVOKED)
 """The outcome of a run that has returned after `is_cancelled` told it of its revocation."""
-
-_OWN_ENDS = (DropReason.IGNORED, RAISED)
 
 _logger = logging.getLogger("outbox.run")
 
@@ -234,8 +231,9 @@ class Attempt:
 
     def _pass_signals_on(self, log: StepLog, outcome: Outcome) -> None:
         """If the outcome ends an entity's call, close its inbox, and store its unread signals with the outcome."""
-        has_ended = isinstance(outcome, Delivered) or (isinstance(outcome, Dropped) and outcome.reason in _OWN_ENDS)
-        if has_ended and not self._state.is_replacing:
+        is_expected = isinstance(outcome, Failed) and outcome.expected
+        is_ignored = isinstance(outcome, Dropped) and outcome.reason is DropReason.IGNORED
+        if (is_expected or is_ignored or isinstance(outcome, Delivered)) and not self._state.is_replacing:
             close = partial(self.run.store.effects.close_for_outcome, self.run.claim, log.table.workflow.signals)
             self.run.follow_ons += retry_transient(self.run.runtime.clock, math.inf, close, retry_denied=True)
 
