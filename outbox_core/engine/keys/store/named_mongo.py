@@ -5,6 +5,7 @@ See `named.py` and `running/order.py`.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
@@ -116,26 +117,17 @@ class NamedCalls(EffectCollections):
 
         All calls that were made before `until` must have been relayed. Blocked calls up to then stop waiting for that.
 
-        Move the relayed calls first and clear the marks last, so that the next claim continues after a crash.
+        Move the calls from the front and clear the marks last, so that the next claim continues after a crash.
         """
-        is_late = {"$or": [{CALLED_AT: {"$type": "date"}}, {AWAITS_RELAY: {"$lte": until}}]}
         fields = ["position", CALLED_AT, AWAITS_RELAY]
         options: dict[str, Any] = {"sort": [("position", 1), ("_id", 1)], "hint": "ordered", "batch_size": 10_000}
-        blocked = self._find(EFFECTS, {**self._blocked(key), **is_late}, fields, latest=True, **options)
+        blocked = self._find(EFFECTS, self._blocked(key), fields, latest=True, **options)
         holder = self._read({"_id": holder_id, "tenant_id": self._tenant}, fields)
-        marked = [stored_count(call, "position") for call in (*holder, *blocked) if AWAITS_RELAY in call]
-        last = min(in_ms(until) * 1000, max(marked, default=0))
-        writes: list[UpdateOne | UpdateMany] = []
-        position = 0
-        # The holder of a line of signals may itself have been relayed.
-        relayed = [call for call in holder if AWAITS_RELAY not in call]
-        for call in sorted([*relayed, *blocked], key=lambda call: stored_count(call, "position")):
-            called = in_ms(stored_time(call, CALLED_AT) or EPOCH) * 1000
-            if 0 < called <= last:
-                # It goes ahead of the calls of its millisecond. Relayed calls keep their order, whatever their times.
-                position = min(max(called - 1000, position + 1), stored_count(call, "position"))
-                own = {"_id": call["_id"], **({"tenant_id": self._tenant} if call in relayed else self._blocked(key))}
-                writes.append(UpdateOne(own, {"$set": {"position": position}}, hint=BY_ID))
+        own = {"tenant_id": self._tenant, "ordering_key": key}
+        writes: list[UpdateOne | UpdateMany] = [
+            UpdateOne({"_id": effect_id, **own}, {"$set": {"position": position}}, hint=BY_ID)
+            for effect_id, position in _new_positions([*holder, *blocked], until)
+        ]
         caught_up = {**self._blocked(key), AWAITS_RELAY: {"$lte": until}}
         writes.append(UpdateMany(caught_up, {"$unset": {AWAITS_RELAY: ""}}, hint="ordered"))
         with translated():
@@ -175,6 +167,32 @@ class NamedCalls(EffectCollections):
             "revoked": {"$ne": True},
             "$nor": [may_be_running, is_suspended],
         }
+
+
+def _new_positions(calls: Sequence[Mapping[str, Any]], until: datetime) -> list[tuple[str, int]]:
+    """Return the ids and the new positions of the calls that must move forward, from the front.
+
+    A relayed call goes just ahead of the first call that has waited for the relay, and is not from an earlier
+    millisecond. Its time errs early, so it passes no others, and those move forward if it needs the room.
+    """
+    stored = sorted(calls, key=lambda call: stored_count(call, "position"))
+    marked = [index for index, call in enumerate(stored) if AWAITS_RELAY in call]
+    positions = [stored_count(call, "position") for call in stored]
+    places = list(range(len(stored)))
+    place = 0
+    for index, call in enumerate(stored):
+        if (called := stored_time(call, CALLED_AT)) and called <= until:
+            later = bisect_left(marked, in_ms(called) * 1000, key=positions.__getitem__)
+            if later < len(marked):  # Relayed calls keep their order, whatever their times.
+                place = max(marked[later], place)
+                places[index] = min(place, index)
+    moves = []
+    position = max(positions, default=0) + 1
+    for index in sorted(range(len(stored)), key=lambda one: (places[one], places[one] == one, one), reverse=True):
+        position = min(positions[index], position - 1)
+        if position != positions[index]:
+            moves.append((stored[index]["_id"], position))
+    return moves[::-1]
 
 
 def _called(task: Mapping[str, Any]) -> datetime:
