@@ -24,7 +24,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.engine.model.outcomes import Suspended
+from outbox_core.engine.model.outcomes import Settlement, Suspended
+from outbox_core.engine.model.states import REFUSE_SIGNAL
 from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, WaitingSignal, line_of_task, unread_error
 from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Wait, Workflow
 from outbox_core.engine.workflows.store.inbox_mongo import Entity
@@ -341,7 +342,13 @@ class _Mover:
         """End the calls of signals. Raises the `error` if the holder's own is among them."""
         self._forget_left(signals)
         self._effects.finish_signals(self._line, signals, error, task_id)
-        if any(one.effect_id == self._run.effect.effect_id for one in signals):
+        own = self._run.effect
+        others = [one.effect_id for one in signals if one.effect_id != own.effect_id]
+        if error is not None:
+            refused = Settlement(edge=REFUSE_SIGNAL, error=str(error))
+            for effect_id in others:
+                self._run.runtime.meters.settled(replace(own, effect_id=effect_id), refused)
+        if len(others) < len(signals):
             if error is not None:
                 raise error
             self.has_moved_own = True
