@@ -88,7 +88,7 @@ from outbox_core.engine.workflows.ending import (
 )
 from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY
 from outbox_core.engine.workflows.store.undos import UNDO
-from outbox_core.engine.workflows.store.unread import report_unread_signals
+from outbox_core.engine.workflows.store.unread import pass_signals_on, report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import CALLERS_TAGS
 from outbox_core.tasks.canvas.batches import held_calls
@@ -547,7 +547,11 @@ def _store_revoked(self: _OwnTask, *tasks: list[Any]) -> None:
     """Store the results of cancelled tasks, and send `task_revoked`. The backend "outbox" derives the results."""
     from outbox_core.tasks.revoking.reporting import announce_cancelled  # noqa: PLC0415 - a sender does not need it
 
-    stored = self.attempt.run.store.effects.relatives([task_id for task_id, _, _ in tasks])
+    effects = self.attempt.run.store.effects
+    stored = effects.relatives([task_id for task_id, _, _ in tasks])
+    if signalled := [task.effect_id for task in stored if task.has_received]:
+        for task, workflow in effects.ended_inboxes(signalled):  # A crash may have followed the cancellation.
+            pass_signals_on(effects, task, workflow)
     reasons = {task.task_id: DEADLINE_PASSED for task in stored if task.is_overdue}
     for task_id, bot_id, reply_to in tasks:
         handler = self.app.outbox.tasks.get(bot_id)

@@ -74,6 +74,7 @@ _FIELDS = [
     "kept_by",
     "lacked_key",
     "unique_key",
+    "received",
     "undo_reports",
     LASTING_PERMIT,
     TAGS,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import OWN_TASKS
 from outbox_core.engine.model.effect import NewTask, Origin
-from outbox_core.engine.model.outcomes import RAISED, DropReason
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED, DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.workflows.chord_writes import ChordStarted, MemberAdded, Part
@@ -59,8 +59,8 @@ def calls_after_outcome(
     """Return the calls to store with the outcome of a task that failed, was revoked, expired or raised Ignore.
 
     They fail the chord members for which `follow_ons`, the calls that the run has produced, have no report. Depending
-    on the outcome, they also end the replaced tasks that the task continues and the tasks that were to follow it, and
-    revoke the tasks that it waits for.
+    on the outcome, they also end the replaced tasks that the task continues and the tasks that were to follow it, revoke
+    the tasks that it waits for, and pass on its unread signals.
     """
     call = effect.call
     if call is None or not (call.members or call.workflow or call.continues or call.has_followers):
@@ -79,6 +79,9 @@ def calls_after_outcome(
             task_id for step in call.workflow.steps.values() if not step.has_result for task_id in step.children
         ]
         calls += revoking(entropy, effect.tenant_id, effect.queue, children, like=effect.task_id)
+    may_leave_signals = call.workflow and call.workflow.received and (call.unique_key or call.workflow.waiting_lines)
+    if may_leave_signals and settled.outcome in CANCELLED_OUTCOMES:
+        calls.append(leaving_signals(entropy, effect.tenant_id, effect.queue, effect.task_id))
     return calls
 
 
@@ -185,6 +188,11 @@ def storing_revoked(
     return NewTask(
         tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=str(queue)
     )
+
+
+def leaving_signals(entropy: Entropy, tenant_id: str, queue: StoredQueue, task_id: str) -> NewTask:
+    """Return a call of STORE_REVOKED that only passes on a cancelled task's unread signals; see `store/unread.py`."""
+    return storing_revoked(entropy, tenant_id, StoredQueue(queue.name), [[task_id, "", None]])
 
 
 def ending_canvas(entropy: Entropy, tenant_id: str, queue: StoredQueue, task_id: str) -> list[NewTask]:

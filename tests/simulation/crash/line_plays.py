@@ -214,14 +214,25 @@ def _line_play(name, prepare, check, act=_work, **more):
     return replace(play, context=_small_window, keeps_timers=True)
 
 
-def _ending_play(name, prepare, check, *acts, **more):
-    """A crash between a task's end and the wake-up leaves its line to the timer, which only delays the refusals."""
+def _ending_play(name, prepare, check):
+    """A crash between a task's return and the wake-up leaves its line to the timer, which only delays the refusals."""
 
     def require_rest(scene, actor):
         if actor.name == "first" and not scene.woke and not scene.is_drained():
             scene.task_runs.append(("broken", "the line was not woken"))
 
-    return replace(_line_play(name, prepare, check, _then(*acts, _work, require_rest), **more), keeps_timers=False)
+    return replace(_line_play(name, prepare, check, _then(_work, require_rest)), keeps_timers=False)
+
+
+def _cancelling_play(name, cancel):
+    """No crash leaves a signal in the cancelled call, or behind the timer of its line."""
+
+    def check(scene):
+        failed, unread = _visible(scene)
+        if (sorted(failed), unread, _noted(scene, "read")) != ([*range(4)], [], []):
+            yield f"failed calls hold {failed}, and windows hold {unread}"
+
+    return _line_play(name, _BACKLOG, check, _then(cancel, _work), **_SENT)
 
 
 _ONE_EACH = entity_reads.s(1)
@@ -289,6 +300,6 @@ OF_LINES = (
         "signals of a call that reads none", _earlier(_send(entity_reads.s(0), range(2))), _reads(kept=range(2))
     ),
     _ending_play("line of a task that ends", _FULL, _reads(["go"], kept=range(5))),
-    _ending_play("line of a revoked entity", _BACKLOG, _reads(kept=range(4)), _revoke, **_SENT),
-    _ending_play("line of a cancelled entity", _BACKLOG, _reads(kept=range(4)), _cancel, **_SENT),
+    _cancelling_play("line of a revoked entity", _revoke),
+    _cancelling_play("line of a cancelled entity", _cancel),
 )

@@ -28,7 +28,7 @@ from outbox_core.engine.model.flow import BULK_UNDO_RANK, OrderingKey
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DISCARDED, RAISED
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.chord_writes import Part
-from outbox_core.engine.workflows.ending import calls_after_operator
+from outbox_core.engine.workflows.ending import calls_after_operator, leaving_signals
 from outbox_core.engine.workflows.places import Place
 from outbox_core.engine.workflows.steps import CALLERS_UNDO, plain_message
 
@@ -110,6 +110,8 @@ class Undoing:
             if not task.undone_by:  # Otherwise its undo reports its end.
                 reports = calls_after_operator(self.entropy, task, task.queue, DISCARDED)
                 calls += self.start_if_due(task, task.queue, reports)
+                if task.has_received:
+                    calls.append(leaving_signals(self.entropy, task.tenant_id, task.queue, task.task_id))
         return calls
 
     def start(
