@@ -59,8 +59,8 @@ def calls_after_outcome(
     """Return the calls to store with the outcome of a task that failed, was revoked, expired or raised Ignore.
 
     They fail the chord members for which `follow_ons`, the calls that the run has produced, have no report. Depending
-    on the outcome, they also end the replaced tasks that the task continues and the tasks that were to follow it, revoke
-    the tasks that it waits for, and pass on its unread signals.
+    on the outcome, they also end the replaced tasks that the task continues and the tasks that were to follow it,
+    revoke the tasks that it waits for, and pass on its unread signals.
     """
     call = effect.call
     if call is None or not (call.members or call.workflow or call.continues or call.has_followers):
