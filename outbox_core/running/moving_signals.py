@@ -41,7 +41,6 @@ from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime
 
     from outbox_core.engine.workflows.steps import Recipient
     from outbox_core.tasks.claimed import ClaimedTask
@@ -139,10 +138,16 @@ class _Mover:
         elif self._entity.refuses(first):
             text = unread_error(self._entity.last_id, first.signal, "was cancelled before it had finished with")
             self._finish(page, CallEndedError(text), self._entity.last_id)
-        elif first.task_id:
-            return self._move_to_task(page, is_all=is_all)
+        elif not (first.task_id or self._entity.call):
+            self._move_alone(first)
+            return len(page) > 1 or not is_all
+        elif (recipient := self._recipient(first.task_id)) is None:
+            text = f"there is no task {first.task_id} to take the signal {first.signal.name!r}"
+            self._finish(page, EffectNotFoundError(text))
+        elif recipient.is_erased:
+            self._finish(page)
         else:
-            return self._move_to_entity(page, is_all=is_all)
+            return self._move(recipient, page, is_all=is_all)
         return not is_all
 
     def _follow_relay(self, sent_at: datetime) -> None:
@@ -158,19 +163,15 @@ class _Mover:
             return False
         return self._entity.refuses(other) == self._entity.refuses(first)
 
-    def _move_to_task(self, page: Sequence[WaitingSignal], *, is_all: bool) -> bool:
-        task_id, name = page[0].task_id, page[0].signal.name
-        recipient = self._recipient(task_id)
-        if recipient is None:
-            self._finish(page, EffectNotFoundError(f"there is no task {task_id} to take the signal {name!r}"))
-        elif recipient.is_erased:
-            self._finish(page)
-        else:
-            return self._move(recipient, page, is_all=is_all)
-        return not is_all
-
     def _recipient(self, task_id: str) -> Recipient | None:
-        """Find a task, or the one that it was merged into. Raises _Blocked if it comes later in a canvas."""
+        """Find a task, the one that it was merged into or, without an id, the entity's call.
+
+        Raises _Blocked if the task comes later in a canvas, or if the entity's next call must take the signal.
+        """
+        if not task_id and (running := self._entity.call):
+            if not running.takes_signals:
+                raise _Blocked(_FOR_END, self._run.now(), running.updated_at)
+            return running
         if recipient := self._effects.recipient(task_id):
             return recipient
         if merged := followed(self._store.part(MongoResults), task_id, self._run.effect.tenant_id):
@@ -178,15 +179,6 @@ class _Mover:
         if still_to_come(self._store, [task_id]):
             raise _Blocked(_FOR_CALL, self._run.now(), self._run.effect.created_at)
         return self._effects.recipient(task_id)  # It may just have been called.
-
-    def _move_to_entity(self, page: Sequence[WaitingSignal], *, is_all: bool) -> bool:
-        running = self._entity.call
-        if running is None:
-            self._move_alone(page[0])
-            return len(page) > 1 or not is_all
-        if not running.takes_signals:
-            raise _Blocked(_FOR_END, self._run.now(), running.updated_at)
-        return self._move(running, page, is_all=is_all)
 
     def _move_alone(self, one: WaitingSignal) -> None:
         """Move a signal that starts a call, or whose route leads to another call than the entity's present one."""
@@ -247,12 +239,9 @@ class _Mover:
         self, recipient: Recipient, first: WaitingSignal, names: Mapping[str, datetime | None]
     ) -> WaitingSignal | None:
         """Only one signal may pass the others. A second might be younger than one that the next wait also takes."""
-        running = self._entity.call
-        task_ids = {
-            first.task_id,
-            recipient.task_id,
-            *([""] if running and running.task_id == recipient.task_id else ()),
-        }
+        task_ids = {first.task_id, recipient.task_id}
+        if self._entity.call and self._entity.call.task_id == recipient.task_id:
+            task_ids.add("")
         found = self._effects.waiting_signals(self._line, _AWAITED, names)[0] if names else ()
         own = (one for one in found if one.task_id in task_ids)
         return next((one for one in own if not one.signal.is_after(names[one.signal.name])), None)
@@ -321,11 +310,12 @@ class _Mover:
         """Route signals to a call, and return those before the first whose route leads to another."""
         keys = [route_key(recipient.tenant_id, self._unique_key, one.signal.signal_id) for one in page]
         expected = {key: one.left_by for key, one in zip(reversed(keys), reversed(page), strict=True)}
-        routes = self._store.part(MongoResults).swap(expected, recipient.task_id, DONE_TTL)
+        results = self._store.part(MongoResults)
+        routes = results.swap(expected, recipient.task_id, DONE_TTL)
         other_id = next((routes[key] for key in keys if routes[key] != recipient.task_id), "")
         if other_id and (missed := self._missed_by(other_id, page)):
             stale = {key: other_id for key, one in zip(keys, page, strict=True) if one.signal.signal_id in missed}
-            routes = {**routes, **self._store.part(MongoResults).swap(stale, recipient.task_id, DONE_TTL)}
+            routes = {**routes, **results.swap(stale, recipient.task_id, DONE_TTL)}
         return list(page[: len(list(takewhile(lambda key: routes[key] == recipient.task_id, keys)))])
 
     def _missed_by(self, task_id: str, page: Sequence[WaitingSignal]) -> set[str]:

@@ -41,6 +41,10 @@ _IN_ORDER = [("position", 1), ("_id", 1)]
 UNREAD_BY = "unread_by"
 """The field of a refused signal's call with the task that did not read it. That task's erasure includes the call."""
 
+BLOCKED_SIGNALS: dict[str, Any] = {"state": State.BLOCKED.value}
+UNMOVED_HOLDER: dict[str, Any] = {"key_held": True, MOVED: None}
+"""The two parts of a line. They are read in this order, so a call that gets the key between the reads is not missed."""
+
 _RECOUNT = timedelta(seconds=10)
 _REFUSALS = {CallEndedError.__name__, InvalidInputError.__name__}
 
@@ -67,16 +71,14 @@ class SignalLines(EffectCollections):
             found.append(((StoredEffect(document).key_position, one.effect_id), one))
             return one.signal.size
 
-        # Blocked calls are read first, so one that gets the key between the two reads is not missed.
-        blocked = {**own, "state": State.BLOCKED.value}
         with translated():
-            with effects.find(blocked, _FIELDS, sort=_IN_ORDER, hint="ordered", batch_size=limit) as rows:
+            with effects.find(own | BLOCKED_SIGNALS, _FIELDS, sort=_IN_ORDER, hint="ordered", batch_size=limit) as rows:
                 for document in rows:
                     size += add(document)
                     if len(found) >= limit or size > MAX_SIGNAL_BYTES:
                         break
             read = len(found)
-            if holder := effects.find_one({**own, "key_held": True, MOVED: None}, _FIELDS, hint="key_held"):
+            if holder := effects.find_one(own | UNMOVED_HOLDER, _FIELDS, hint="key_held"):
                 add(holder)
         has_more = read >= limit or size > MAX_SIGNAL_BYTES
         in_order = [one for _place, one in sorted(dict(found).items(), key=itemgetter(0))]
@@ -121,10 +123,10 @@ class SignalLines(EffectCollections):
     def line_start(self, line: str, tenant_id: str) -> int | None:
         """Return the first position in a line, or None if the line is empty."""
         own = {"tenant_id": self._own(tenant_id), "ordering_key": line}
-        blocked = {**own, "state": State.BLOCKED.value}
+        fields = ["position"]
         found = [
-            *self._find(EFFECTS, blocked, ["position"], latest=True, hint="ordered", sort=_IN_ORDER, limit=1),
-            *self._find(EFFECTS, {**own, "key_held": True, MOVED: None}, ["position"], latest=True, hint="key_held"),
+            *self._find(EFFECTS, own | BLOCKED_SIGNALS, fields, latest=True, hint="ordered", sort=_IN_ORDER, limit=1),
+            *self._find(EFFECTS, own | UNMOVED_HOLDER, fields, latest=True, hint="key_held"),
         ]
         return min((StoredEffect(one).key_position for one in found), default=None)
 
@@ -145,11 +147,10 @@ class SignalLines(EffectCollections):
         own = {"tenant_id": self._tenant, "ordering_key": line}
         size = f"${WAITING_SIGNAL}.bytes" if with_size else 0
         sums = {"$group": {"_id": None, "signals": {"$sum": 1}, "size": {"$sum": size}}}
-        parts: dict[str, Any] = {"ordered": {"state": State.BLOCKED.value}, "key_held": {"key_held": True, MOVED: None}}
         with translated():
             found = [
                 one
-                for index, terms in parts.items()
+                for index, terms in (("ordered", BLOCKED_SIGNALS), ("key_held", UNMOVED_HOLDER))
                 for one in self._effects.aggregate([{"$match": own | terms}, sums], hint=index)
             ]
         return Amount(sum(one["signals"] for one in found), sum(one["size"] for one in found))
