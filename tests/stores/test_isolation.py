@@ -446,7 +446,7 @@ ATTACKS: dict[str, Attack] = {
         False,
     ),
     "effects.are_lines_empty": (
-        lambda acme, v: acme.effects.are_lines_empty(v.harness.other.effects.recipient("t")),
+        lambda acme, v: acme.effects.are_lines_empty("t", v.harness.other.effects.recipient("t").unique_key),
         True,
     ),
     "effects.entity": (lambda acme, _: [acme.effects.entity(key) for key in "ef"], [Entity()] * 2),
@@ -467,7 +467,7 @@ ATTACKS: dict[str, Attack] = {
         [None] * 4,
     ),
     "effects.wake_holders": (lambda acme, _: acme.effects.wake_holders(_LINES), None),
-    "effects.line_start": (lambda acme, _: [acme.effects.line_start(line, "acme") for line in _LINES], [None] * 2),
+    "effects.line_start": (lambda acme, _: [acme.effects.line_start(line, "acme") for line in _LINES], [0] * 2),
     "effects.waiting_amount": (
         lambda acme, _: [acme.effects.waiting_amount("free", is_doubted=doubts) for doubts in (False, True)],
         [(0, 0)] * 2,

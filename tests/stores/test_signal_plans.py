@@ -81,7 +81,7 @@ CALLS = {
     "receipts": lambda c: c.effects.signal_receipts("busy", ["a", "b"]),
     "deliver": lambda c: c.effects.deliver(c.effects.recipient("idle"), [Signal("a", "item", "1")]),
     "deliver a new one": lambda c: c.effects.deliver_new(c.effects.recipient("idle"), Signal("b", "item", "1")),
-    "empty lines": lambda c: [c.effects.are_lines_empty(c.effects.recipient(one)) for one in ("idle", "busy")],
+    "empty lines": lambda c: [c.effects.are_lines_empty(*one) for one in (("idle", ""), ("busy", "busy"), ("", "new"))],
     "keep open": lambda c: c.effects.keep_inbox_open("busy"),
     "note a line": lambda c: c.effects.note_waiting_line("busy", LINE),
     "page": lambda c: c.effects.waiting_signals(LINE, 3),

@@ -121,9 +121,9 @@ class Sending:
         known = self.store.part(_KnownRecipients)
         if self.may_repeat or (recipient := known.get((tenant_id, whom))) is None:
             return False
-        tenant = self.store.tenant(tenant_id)
-        is_first = not self.follows_rows(recipient) and tenant.effects.are_lines_empty(recipient)
-        if is_first and self._written(recipient, partial(tenant.effects.deliver_new, recipient, self.signal)):
+        effects = self.store.tenant(tenant_id).effects
+        is_first = not self.follows_rows(recipient) and effects.are_lines_empty(recipient.task_id, recipient.unique_key)
+        if is_first and self._written(recipient, partial(effects.deliver_new, recipient, self.signal)):
             return True
         known.pop((tenant_id, whom), None)
         return False
@@ -189,9 +189,7 @@ class Sending:
             return self._repeated(tenant, running)
         awaits_relay = running is not None and self.follows_rows(running)
         is_direct = self.within is None and not awaits_relay
-        if is_direct and (
-            running.has_room_for(self.signal) if running else tenant.effects.line_start(line, call.tenant_id) is None
-        ):
+        if is_direct and (running.has_room_for(self.signal) if running else tenant.effects.are_lines_empty("", key)):
             running_id = running.task_id if running else ""
             chosen = choose_call(self.store, self.runtime, call, self.signal, running_id, may_repeat=self.may_repeat)
             task_id, has_started = chosen

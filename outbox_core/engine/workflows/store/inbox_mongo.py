@@ -28,12 +28,11 @@ from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, Amount, line
 from outbox_core.engine.workflows.steps import Recipient
 from outbox_core.engine.workflows.store.inbox_codec import (
     KEPT_OPEN,
-    MOVED,
     append_update,
     summary_fields,
     takes_signal,
 )
-from outbox_core.engine.workflows.store.lines_mongo import tally_fields
+from outbox_core.engine.workflows.store.lines_mongo import BLOCKED_SIGNALS, UNMOVED_HOLDER, tally_fields
 from outbox_core.engine.workflows.store.steps_codec import (
     CONTINUED,
     RECEIPT_FIELDS,
@@ -97,8 +96,9 @@ class Inboxes(UniqueKeys):
         lines = [line_of_task(likely_id)] if likely_id else []
         for terms in (unfinished, {"state": State.FAILED.value, "undone_by": None}):
             if call := self._recipient(own | terms, lines, signal_id, None):
-                is_known = call.is_line_busy or call.task_id == likely_id
-                return Entity(call if is_known else replace(call, is_line_busy=not self.are_lines_empty(call)))
+                if call.is_line_busy or call.task_id == likely_id:
+                    return Entity(call)
+                return Entity(replace(call, is_line_busy=not self.are_lines_empty(call.task_id, unique_key)))
         key = {"_id": {"$in": [join_key(self._tenant, unique_key)]}, "tenant_id": self._tenant}
         keys = self._database[UNIQUE_KEYS].with_options(codec_options=TOLERANT, read_concern=LOCAL)
         with translated():
@@ -117,15 +117,12 @@ class Inboxes(UniqueKeys):
         of_entity = {"$concat": [ENTITY_LINES, {"$toString": {"$ifNull": ["$unique_key", ""]}}]}
         fields = {**dict.fromkeys(_FIELDS, True), **summary_fields(signal_id)}
         joined = ("lines", "ordering_key")
-        blocked: list[dict[str, Any]] = [
-            {"$match": {"state": State.BLOCKED.value}},
-            {"$sort": {"position": 1, "_id": 1}},
-        ]
+        blocked: list[dict[str, Any]] = [{"$match": BLOCKED_SIGNALS}, {"$sort": {"position": 1, "_id": 1}}]
         pipeline: list[dict[str, Any]] = [
             {"$match": query},
             {"$project": {**fields, "lines": [*({"$literal": line} for line in lines), of_entity]}},
             first_of_tenant(EFFECTS, "blocked", joined, blocked, ["ordering_key"]),
-            first_of_tenant(EFFECTS, "holder", joined, [{"$match": {"key_held": True, MOVED: None}}], ["ordering_key"]),
+            first_of_tenant(EFFECTS, "holder", joined, [{"$match": UNMOVED_HOLDER}], ["ordering_key"]),
         ]
         effects = self._in(transaction, EFFECTS).with_options(codec_options=TOLERANT, read_concern=LOCAL)
         options: dict[str, Any] = {"hint": "_id_"} if "_id" in query else {}
@@ -207,13 +204,13 @@ class Inboxes(UniqueKeys):
         query |= {"unique_key": known.unique_key or None, AWAITS_KEY: None, "revoked": {"$ne": True}, "undone_by": None}
         return self._update({**query, "$expr": takes_signal(*signal.fullest_window)}, append_update([signal]))
 
-    def are_lines_empty(self, known: Recipient) -> bool:
-        """Return whether no signal waits in a task's lines. A line's holder is read last, as in `_recipient`."""
-        lines = [line_of_task(known.task_id), *([line_of_entity(known.unique_key)] if known.unique_key else ())]
+    def are_lines_empty(self, task_id: str, unique_key: str) -> bool:
+        """Return whether no signal waits for a task or for an entity. Either may be ""."""
+        lines = [line_of_task(task_id), *([line_of_entity(unique_key)] if unique_key else ())]
         own = {"tenant_id": self._tenant, "ordering_key": {"$in": lines}}
         first = [{"$limit": 1}, {"$project": {"_id": True}}]
-        holders = {"coll": EFFECTS, "pipeline": [{"$match": {**own, "key_held": True, MOVED: None}}, *first]}
-        pipeline: list[Any] = [{"$match": {**own, "state": State.BLOCKED.value}}, *first, {"$unionWith": holders}]
+        holders = {"coll": EFFECTS, "pipeline": [{"$match": own | UNMOVED_HOLDER}, *first]}
+        pipeline: list[Any] = [{"$match": own | BLOCKED_SIGNALS}, *first, {"$unionWith": holders}]
         with translated():
             return not list(self._effects.with_options(read_concern=LOCAL).aggregate(pipeline, hint="ordered"))
 

@@ -121,15 +121,15 @@ class SignalLines(EffectCollections):
         with translated():
             self._effects.bulk_write([waking_holders(self._own(tenant_id or self._tenant), lines)])
 
-    def line_start(self, line: str, tenant_id: str) -> int | None:
-        """Return the first position in a line, or None if the line is empty."""
+    def line_start(self, line: str, tenant_id: str) -> int:
+        """Return the first position in a line, or 0 if the line is empty."""
         own = {"tenant_id": self._own(tenant_id), "ordering_key": line}
         fields = ["position"]
         found = [
             *self._find(EFFECTS, own | BLOCKED_SIGNALS, fields, latest=True, hint="ordered", sort=_IN_ORDER, limit=1),
             *self._find(EFFECTS, own | UNMOVED_HOLDER, fields, latest=True, hint="key_held"),
         ]
-        return min((StoredEffect(one).key_position for one in found), default=None)
+        return min((StoredEffect(one).key_position for one in found), default=0)
 
     def waiting_amount(self, line: str, *, is_doubted: bool = False) -> Amount:
         """Return the tally of a line. If that `is_doubted`, count the line, unless that was done a moment ago."""

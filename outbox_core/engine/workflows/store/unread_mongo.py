@@ -60,7 +60,7 @@ class UnreadSignals(SignalLines, UniqueKeys):
             return {}
         start = self.line_start(line_of_entity(task.unique_key), task.tenant_id)
         try:
-            return left_signals(task, workflow, seen, start or 0)
+            return left_signals(task, workflow, seen, start)
         except ValueError:  # A damaged signal stays visible in the task, and so do the others, which keeps their order.
             return {}
 

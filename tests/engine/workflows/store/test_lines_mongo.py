@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import CallEndedError
-from outbox_core.engine.workflows.signal_lines import delivery_call, line_of_task
+from outbox_core.engine.workflows.signal_lines import Amount, delivery_call, line_of_task
 from outbox_core.engine.workflows.steps import Signal
 
 pytestmark = pytest.mark.promise("T13")
@@ -58,9 +58,12 @@ def test_a_refused_signal_is_a_failed_call_with_its_value_and_history(harness, e
 
 
 def test_a_doubted_tally_is_corrected_but_not_again_at_once(harness, effects):
-    join(effects, "d")
+    def inflate():
+        effects._add_to_tally(LINE, Amount(1, 4), {}, {})
+
+    inflate()
     assert [effects.waiting_amount(LINE, is_doubted=doubts).signals for doubts in (False, True, False)] == [5, 4, 4]
-    join(effects, "d")
+    inflate()
     assert effects.waiting_amount(LINE, is_doubted=True) == (5, 20)
     harness.advance(timedelta(minutes=1))
     assert effects.waiting_amount(LINE, is_doubted=True) == (4, 16)
