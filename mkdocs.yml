@@ -29,6 +29,7 @@ nav:
       - how-to/output.md
       - how-to/batches.md
       - how-to/workflow-rules.md
+      - how-to/several-things.md
       - how-to/cancel.md
       - how-to/flow-control.md
       - how-to/periodic.md

@@ -14,12 +14,12 @@ _T_co = TypeVar("_T_co", covariant=True)
 
 
 class Call(Generic[_T_co]):
-    """A task or a canvas that `self.step.start` has started. In an async task, await its methods."""
+    """What `self.step.start` returns. An async task awaits its methods."""
 
     name: str
     """The name of its step."""
     id: str
-    """The id of its task, of its group, or of the last task of its chain."""
+    """The id of its task, group, or chain's last task."""
 
     def __init__(self, step: StoredStep, get: Callable[..., Any], revoke: Callable[..., Any]) -> None:
         self.name = step.name
@@ -35,7 +35,7 @@ class Call(Generic[_T_co]):
     @overload
     def get(self, propagate: bool) -> _T_co | Exception: ...  # noqa: FBT001 - as above
     def get(self, propagate: bool = True) -> Any:  # noqa: FBT001, FBT002 - as above
-        """Suspend the workflow until the call has ended, and return or raise what `step.call` would."""
+        """Wait for the call, and return or raise what `step.call` would."""
         return self._get(self._key, propagate=propagate)
 
     @overload
@@ -43,7 +43,7 @@ class Call(Generic[_T_co]):
     @overload
     def revoke(self, terminate: bool = False) -> None: ...  # noqa: FBT001, FBT002 - as in Celery
     def revoke(self, terminate: bool = False) -> Any:  # noqa: FBT001, FBT002 - as above
-        """Cancel the call, unless it has succeeded. This is a step, and does not wait for the call's end."""
+        """Cancel the call, unless it has succeeded. This step does not wait."""
         return self._revoke(self._key, terminate=terminate)
 
     def __repr__(self) -> str:

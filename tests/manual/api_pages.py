@@ -18,10 +18,11 @@ ROOT = Path(__file__).parents[2]
 PAGES = sorted(ROOT.glob("docs/reference/*-api.md"))
 ANCHOR = re.compile(r'^<a id="(outbox_core\.[\w.]+)"></a>$', re.MULTILINE)
 _ENTRY = re.compile(ANCHOR.pattern + r"(?s:.*?)(?=\n<a id=|\n## |\Z)", re.MULTILINE)
-_INTERNAL = re.compile(r"_|outbox_|start_strategy$")
+_INTERNAL = re.compile(r"_|outbox_|(start_strategy|choose|has_charge|is_lacking)$")
 _INTERNAL_FIELD = re.compile(r"init=False|repr=False, compare=False")
 _WITHOUT_INHERITED = {"outbox_core.AsyncDurableTask"}
-_WITHOUT_OVERLOADS = {"durable_task"}
+_WITHOUT_OVERLOADS = {"durable_task", "get", "revoke"}
+_WITHOUT_CONSTRUCTOR = {"outbox_core.Call"}
 _PROPERTIES = {"_Default"}
 """The package's own decorators that act like `property`."""
 _WIDTH = 100
@@ -110,7 +111,7 @@ def _class(path, cls):
     if value is Outbox:  # Its methods have their own entries, on several pages.
         return [_code(lines), _docstring(cls)]
     descriptions = [_docstring(cls)]
-    if constructor := cls.members.get("__init__"):
+    if path not in _WITHOUT_CONSTRUCTOR and (constructor := cls.members.get("__init__")):
         lines.append(_signature(cls.name, constructor, returns=False))
         descriptions.append(_docstring(constructor))
     members = _members([value] if path in _WITHOUT_INHERITED else value.__mro__)

@@ -402,6 +402,90 @@ def tokens(code):
         client.drop_database("billing")
 
 
+SEVERAL_THINGS = "docs/how-to/several-things.md"
+
+
+@scenario(SEVERAL_THINGS, "find_courier")
+def first_offer(code):
+    run_with_app(code)
+    offered = []
+
+    @shop.app.task(name="shop.get_offer", bind=True)
+    def get_offer(self, name, _order_id):
+        self.step.sleep("think", {"ann": "3m", "bob": "1m", "eve": "1h"}[name])
+        self.step.run("offer", offered.append, name)
+        return name
+
+    shop.get_offer = get_offer
+    for couriers, expected in ((["ann", "bob", "eve"], ["bob"]), (["eve"], [])):
+        for test in rounds():
+            with test:
+                offered.clear()
+                result = shop.find_courier.delay(17, couriers)
+                test.run_to_the_end()
+                assert (result.get(), offered) == (next(iter(expected), None), expected)
+    faults.clear()  # They were those of `get_offer`.
+
+
+@scenario(SEVERAL_THINGS, "pay")
+def questions(code):
+    run_with_app(code)
+
+    @shop.app.task(name="shop.charge", bind=True, autoretry_for=(ConnectionError,), default_retry_delay=3_600)
+    def charge(self, order_id):
+        if self.request.retries < 2:
+            raise ConnectionError
+        return f"payment-{order_id}"
+
+    shop.charge = charge
+    for test in rounds():
+        with test:
+            paid, withdrawn = shop.pay.delay(17), shop.pay.delay(18)
+            test.run_for("90m")
+            assert [shop.outbox.ask(one.id, "status") for one in (paid, withdrawn)] == ["charging"] * 2
+            shop.outbox.signal(withdrawn.id, "cancel")
+            test.run_for("1m")
+            assert withdrawn.get() == "cancelled"
+            test.run_to_the_end()
+            assert paid.get() == "payment-17"
+            test.assert_delivered(charge, times=1)
+
+
+@scenario(SEVERAL_THINGS, "convert_all")
+def window(code):
+    video_ids, recorded, in_progress = [], [], []
+
+    def next_video_ids(after, limit):
+        return [one for one in video_ids if one > after][:limit]
+
+    def record(video_id, outcome):
+        recorded.append((video_id, str(outcome)))
+
+    run_with_app(code, next_video_ids=next_video_ids, record=record)
+
+    @shop.app.task(name="shop.convert")
+    def convert(video_id):
+        in_progress.append(len(in_progress) + 1 - len(recorded))
+        if video_id == 2:
+            raise OSError("damaged")
+        return "converted"
+
+    def check(test, count):
+        video_ids[:], recorded[:], in_progress[:] = range(1, count + 1), [], []
+        result = shop.convert_all.delay()
+        test.run_to_the_end()
+        assert result.state == "SUCCESS"
+        assert sorted(recorded) == [(one, "damaged" if one == 2 else "converted") for one in video_ids]
+
+    shop.convert = convert
+    for test in rounds():
+        with test:
+            check(test, 3)
+    with OutboxTest(app=shop.app) as test:
+        check(test, 210)
+        assert max(in_progress) == 50
+
+
 def send_receipt(_order_id): ...
 
 
