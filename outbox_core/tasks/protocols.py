@@ -5,6 +5,7 @@ function's parameters.
 """
 
 # ruff: noqa: D102 - the classes that they describe document their methods
+# ruff: noqa: ASYNC109 - these timeouts are those of the methods that they describe
 
 from __future__ import annotations
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Duration
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.signals.model import Signal
+    from outbox_core.workflows.started import Call
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -61,7 +63,7 @@ class StepKeywords(TypedDict, total=False):
     result_type: object
 
 
-class Call(Protocol):
+class CallParameters(Protocol):
     """The parameters of `apply_async`."""
 
     def __call__(  # noqa: PLR0913 - keywords
@@ -112,8 +114,8 @@ def _with_parameters_of(
     return lambda method: method
 
 
-with_call_options = _with_parameters_of(cast("Call", None))
-"""Gives a method the parameters of `Call`, and changes nothing at run time."""
+with_call_options = _with_parameters_of(cast("CallParameters", None))
+"""Gives a method the parameters of `CallParameters`, and changes nothing at run time."""
 
 
 class TaskResult(Protocol[_Value_co]):
@@ -131,7 +133,7 @@ class TaskResult(Protocol[_Value_co]):
 
     def get(self, timeout: float | None = None, **options: Any) -> _Value_co: ...
 
-    async def aget(self, timeout: float | None = None, **options: Any) -> _Value_co:  # noqa: ASYNC109 - as in `get`
+    async def aget(self, timeout: float | None = None, **options: Any) -> _Value_co:
         """Like `get`, without blocking the event loop."""
 
     async def astate(self) -> str:
@@ -248,18 +250,41 @@ class TaskSteps(FunctionSteps, Protocol):
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...
 
     @overload
-    def receive(self, name: str, signal_names: str | Iterable[str], /) -> Signal: ...
+    def receive(self, name: str, sources: str | Iterable[str], /) -> Signal: ...
+
+    @overload
+    def receive(
+        self, name: str, sources: str | Iterable[str], /, timeout: Duration | datetime | None, *, close: bool = False
+    ) -> Signal | None: ...
+
+    @overload
+    def receive(self, name: str, sources: Call[_T] | Iterable[Call[_T]], /) -> Call[_T]: ...
 
     @overload
     def receive(
         self,
         name: str,
-        signal_names: str | Iterable[str],
+        sources: Call[_T] | Iterable[Call[_T]],
         /,
         timeout: Duration | datetime | None,
         *,
         close: bool = False,
-    ) -> Signal | None: ...
+    ) -> Call[_T] | None: ...
+
+    # mypy cannot infer a type variable from a list of names and calls.
+    @overload
+    def receive(self, name: str, sources: Iterable[str | Call[Any]], /) -> Signal | Call[Any]: ...
+
+    @overload
+    def receive(
+        self,
+        name: str,
+        sources: Iterable[str | Call[Any]],
+        /,
+        timeout: Duration | datetime | None,
+        *,
+        close: bool = False,
+    ) -> Signal | Call[Any] | None: ...
 
     def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> None: ...
 
@@ -273,6 +298,12 @@ class TaskSteps(FunctionSteps, Protocol):
 
     @overload
     def call(self, name: str, /, signature: AnySignature, *, propagate: bool = True, wait: bool = True) -> Any: ...
+
+    @overload
+    def start(self, name: str, /, signature: TaskSignature[_T]) -> Call[_T]: ...
+
+    @overload
+    def start(self, name: str, /, signature: AnySignature) -> Call[Any]: ...
 
 
 class AsyncFunctionSteps(Protocol):
@@ -318,21 +349,45 @@ class AsyncTaskSteps(AsyncFunctionSteps, Protocol):
 
     async def sleep(self, name: str, /, duration: Duration | datetime) -> None: ...
 
-    async def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...  # noqa: ASYNC109 - it suspends the task
+    async def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...
 
     @overload
-    async def receive(self, name: str, signal_names: str | Iterable[str], /) -> Signal: ...
+    async def receive(self, name: str, sources: str | Iterable[str], /) -> Signal: ...
+
+    @overload
+    async def receive(
+        self, name: str, sources: str | Iterable[str], /, timeout: Duration | datetime | None, *, close: bool = False
+    ) -> Signal | None: ...
+
+    @overload
+    async def receive(self, name: str, sources: Call[_T] | Iterable[Call[_T]], /) -> Call[_T]: ...  # type: ignore[overload-overlap]
+
+    @overload
+    async def receive(  # type: ignore[overload-overlap]
+        self,
+        name: str,
+        sources: Call[_T] | Iterable[Call[_T]],
+        /,
+        timeout: Duration | datetime | None,
+        *,
+        close: bool = False,
+    ) -> Call[_T] | None: ...
+
+    @overload
+    async def receive(
+        self, name: str, sources: Iterable[str | Call[Any]], /
+    ) -> Signal | Call[Coroutine[None, None, Any]]: ...
 
     @overload
     async def receive(
         self,
         name: str,
-        signal_names: str | Iterable[str],
+        sources: Iterable[str | Call[Any]],
         /,
-        timeout: Duration | datetime | None,  # noqa: ASYNC109 - it suspends the task
+        timeout: Duration | datetime | None,
         *,
         close: bool = False,
-    ) -> Signal | None: ...
+    ) -> Signal | Call[Coroutine[None, None, Any]] | None: ...
 
     async def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> None: ...
 
@@ -348,3 +403,9 @@ class AsyncTaskSteps(AsyncFunctionSteps, Protocol):
     async def call(
         self, name: str, /, signature: AnySignature, *, propagate: bool = True, wait: bool = True
     ) -> Any: ...
+
+    @overload
+    async def start(self, name: str, /, signature: TaskSignature[_T]) -> Call[Coroutine[None, None, _T]]: ...
+
+    @overload
+    async def start(self, name: str, /, signature: AnySignature) -> Call[Coroutine[None, None, Any]]: ...

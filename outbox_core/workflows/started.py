@@ -1,11 +1,13 @@
 """The `Call` that `step.start` returns."""
 
+# ruff: noqa: FBT001, FBT002 - the options are those of Celery's `AsyncResult`
+
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Never, NoReturn, TypeVar, overload
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable, Coroutine
 
     from outbox_core.engine.workflows.steps import StoredStep
 
@@ -28,21 +30,26 @@ class Call(Generic[_T_co]):
         self._get = get
         self._revoke = revoke
 
+    # In an async task, the type's argument is a coroutine. `Call[Any]` would match that too, so `Never` catches it.
     @overload
-    def get(self, propagate: Literal[True] = True) -> _T_co: ...  # type: ignore[overload-overlap]  # noqa: FBT002
+    def get(self, propagate: Literal[True] = True) -> _T_co: ...  # type: ignore[overload-overlap]
     @overload
-    def get(self: Call[Awaitable[_T]], propagate: bool) -> Awaitable[_T | Exception]: ...  # noqa: FBT001 - as above
+    def get(self: Call[Never], propagate: bool) -> Any: ...
     @overload
-    def get(self, propagate: bool) -> _T_co | Exception: ...  # noqa: FBT001 - as above
-    def get(self, propagate: bool = True) -> Any:  # noqa: FBT001, FBT002 - as above
+    def get(self: Call[Coroutine[None, None, _T]], propagate: bool) -> Coroutine[None, None, _T | Exception]: ...
+    @overload
+    def get(self, propagate: bool) -> _T_co | Exception: ...
+    def get(self, propagate: bool = True) -> Any:
         """Wait for the call, and return or raise what `step.call` would."""
         return self._get(self._key, propagate=propagate)
 
     @overload
-    def revoke(self: Call[Awaitable[Any]], terminate: bool = False) -> Awaitable[None]: ...  # type: ignore[overload-overlap]  # noqa: FBT001, FBT002
+    def revoke(self: Call[Never], terminate: bool = False) -> Any: ...
     @overload
-    def revoke(self, terminate: bool = False) -> None: ...  # noqa: FBT001, FBT002 - as in Celery
-    def revoke(self, terminate: bool = False) -> Any:  # noqa: FBT001, FBT002 - as above
+    def revoke(self: Call[Coroutine[None, None, object]], terminate: bool = False) -> Coroutine[None, None, None]: ...  # type: ignore[overload-overlap]
+    @overload
+    def revoke(self, terminate: bool = False) -> None: ...
+    def revoke(self, terminate: bool = False) -> Any:
         """Cancel the call, unless it has succeeded. This step does not wait."""
         return self._revoke(self._key, terminate=terminate)
 

@@ -10,7 +10,7 @@ from outbox_core import DurableTask, Match, durable_task
 from outbox_core.engine.model.flow import Flow
 from outbox_core.events.append import new_event
 from outbox_core.events.keywords import AppendKeywords, MatchKeywords
-from outbox_core.tasks.protocols import Call, StepKeywords
+from outbox_core.tasks.protocols import CallParameters, StepKeywords
 from outbox_core.tasks.sending import calls, definition
 from outbox_core.workflows.options import StepOptions
 
@@ -37,7 +37,7 @@ def test_the_options_of_a_call():
     """Those for the broker need no types, because a stored call ignores them."""
     accepted = {*calls._KNOWN, *definition._CALL_OPTIONS, *definition._DURABLE_CALL_OPTIONS, "tags"}
     internal = {*SET_BY_CELERY, calls.RANK, calls.OWN_TAGS, calls.HEADER_TAGS}
-    assert keywords(Call.__call__) | set(calls._PUBLISHING) == accepted - internal
+    assert keywords(CallParameters.__call__) | set(calls._PUBLISHING) == accepted - internal
 
 
 def test_the_options_of_a_task():
