@@ -156,9 +156,9 @@ class Pool:
         lines = path.read_text("ascii").split("\n")[:-1] if path.exists() else []
         return [(int(number), float(at)) for number, at in map(str.split, lines)]
 
-    def wait(self, name: str = "finished", count: int | None = None) -> float:
+    def wait(self, name: str = "finished", count: int | None = None, timeout: timedelta = _TIMEOUT) -> float:
         """Wait until `count` different jobs, by default all, have this record. Return the time of the last."""
-        deadline = time.monotonic() + _TIMEOUT.total_seconds()
+        deadline = time.monotonic() + timeout.total_seconds()
         while len(times := dict(self.records(name))) < (count or self.sent):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"only {len(times)} of {self.sent} jobs {name}")

@@ -282,6 +282,10 @@ TARGETS = (
         for load in ("one-writer", "eight-writers")
     ),
     Target("slowest page of 1,000,000 events vs 10,000", None, 5, _figure("event-lists", "growth")),
+    Target("CPU per item of a window, 20,000 vs 2,000", None, 1.5, _figure("window", "long to short", "cpu", "median")),
+    Target(
+        "commands, started call vs step.call", None, 1, _figure("window", "started to called", "commands", "median")
+    ),
     Target("commands per effect, full batches", None, 0.05, _figure("commands", "full", "total")),
     Target("drain and claim, 3,000,000 done effects vs none", None, 1.1, _figure("history", "ratio", "median")),
     Target("commands per tick, 100,000 idle tenants vs none", None, 1, _figure("ticks", "ratio")),

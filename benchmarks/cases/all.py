@@ -38,6 +38,7 @@ from benchmarks.cases import (
     upkeep,
     waking,
     webhooks,
+    window,
 )
 
 CASES = (
@@ -53,6 +54,7 @@ CASES = (
     *chords.CASES,
     *steps.CASES,
     *long_workflows.CASES,
+    *window.CASES,
     *entities.CASES,
     *output.CASES,
     *periodic.CASES,
