@@ -37,6 +37,7 @@ from outbox_core.workflows.eager import EagerLog
 from outbox_core.workflows.gate import Suspension
 from outbox_core.workflows.options import StepOptions, step_options
 from outbox_core.workflows.started import Call
+from outbox_core.workflows.timers import check_timers
 from outbox_core.workflows.transactions import transact_async
 
 if TYPE_CHECKING:
@@ -198,10 +199,14 @@ class _Steps:
         with _never_retried():
             if attempt is not None and not isinstance(log, EagerLog) and attempt.run is not log.run:
                 raise InvalidInputError(f"{what} is possible only in the run that has got it from `step.start`")
-            self._require_outside_steps(what)
             for name, value in options.items():
                 if not isinstance(value, bool):
                     raise InvalidInputError(f"{what}: {name} must be True or False, not {value!r:.80}")
+        try:
+            self._require_outside_steps(what)
+        except InvalidInputError as error:
+            log.gate.refuse(error)
+            raise
         log.table.open_calls.pop(key, None)
 
     def _revoke(self, key: StepKey, *, terminate: bool) -> Any:
@@ -499,6 +504,7 @@ class AsyncSteps(_Steps):
     async def _after_yielding(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:
         """Yield first, so that an overlapping wait is refused. Awaiting a thread that has finished may not yield."""
         await asyncio.sleep(0)
+        check_timers(self._log, step)
         return await self._unless_ended(function, step, *args)
 
     async def _unless_ended(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:

@@ -5,8 +5,11 @@ A sender has no claim. Its write instead depends on the task's `received` count,
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.payload import stored_text
@@ -17,20 +20,20 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
-from outbox_core.engine.mongo.transactions import session_of
+from outbox_core.engine.mongo.transactions import blocked_as_contention, session_of
 from outbox_core.engine.store.base import first_of_tenant
 from outbox_core.engine.store.effects_codec import EFFECTS
 from outbox_core.engine.store.results_codec import NOT_RELAYED, RESULTS
-from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, line_of_entity, line_of_task
+from outbox_core.engine.workflows.signal_lines import ENTITY_LINES, Amount, line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import Recipient
 from outbox_core.engine.workflows.store.inbox_codec import (
-    IS_CLOSED,
     KEPT_OPEN,
     MOVED,
     append_update,
     summary_fields,
     takes_signal,
 )
+from outbox_core.engine.workflows.store.lines_mongo import tally_fields
 from outbox_core.engine.workflows.store.steps_codec import (
     CONTINUED,
     RECEIPT_FIELDS,
@@ -40,13 +43,14 @@ from outbox_core.engine.workflows.store.steps_codec import (
     has_receipts,
     signal_receipt_key,
 )
-from outbox_core.errors import ContentionError, InvalidInputError
+from outbox_core.errors import ContentionError, InvalidInputError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.workflows.signal_lines import WaitingSignal
     from outbox_core.engine.workflows.steps import Signal
 
@@ -90,20 +94,21 @@ class Inboxes(UniqueKeys):
         """Like `recipient`, for a signature. One command finds an unfinished call that has the `likely_id`."""
         own = {"tenant_id": self._tenant, "unique_key": {"$in": [unique_key], "$gt": ""}, "revoked": {"$ne": True}}
         unfinished = {"state": {"$in": [state.value for state in UNFINISHED]}}
+        lines = [line_of_task(likely_id)] if likely_id else []
         for terms in (unfinished, {"state": State.FAILED.value, "undone_by": None}):
-            if call := self._recipient(own | terms, [line_of_task(likely_id)], signal_id, None):
+            if call := self._recipient(own | terms, lines, signal_id, None):
                 is_known = call.is_line_busy or call.task_id == likely_id
                 return Entity(call if is_known else replace(call, is_line_busy=not self.are_lines_empty(call)))
         key = {"_id": {"$in": [join_key(self._tenant, unique_key)]}, "tenant_id": self._tenant}
         keys = self._database[UNIQUE_KEYS].with_options(codec_options=TOLERANT, read_concern=LOCAL)
         with translated():
             found = list(keys.aggregate([{"$match": key}, *newest_task((), [*TASK_FIELDS, "revoked_at"])], hint="_id_"))
-        for document in (task for one in found for task in one["tasks"]):
-            last = StoredEffect(document)
-            if self._takes_calls(document, None):
-                return Entity(self.recipient(last.task_id, signal_id=signal_id))
-            return Entity(None, last.task_id, last.revoked_at or last.done_at or last.updated_at, last.was_cancelled)
-        return Entity()
+        if not (found and found[0]["tasks"]):
+            return Entity()
+        last = StoredEffect(found[0]["tasks"][0])
+        if self._takes_calls(last.document, None):
+            return Entity(self.recipient(last.task_id, signal_id=signal_id))
+        return Entity(None, last.task_id, last.revoked_at or last.done_at or last.updated_at, last.was_cancelled)
 
     def _recipient(
         self, query: Mapping[str, Any], lines: Sequence[str], signal_id: str, transaction: Transaction | None
@@ -176,9 +181,7 @@ class Inboxes(UniqueKeys):
     def signal_receipts(self, task_id: str, signal_ids: Collection[str]) -> dict[str, str]:
         """Return the names of those of the signals that a task has read, and no longer has in its document, by id."""
         keys = {signal_receipt_key(task_key(self._tenant, task_id), one): one for one in signal_ids}
-        found = self._find(
-            RESULTS, {"_id": {"$in": list(keys)}}, ["value"], hint=[("_id", 1)], batch_size=len(keys) + 1
-        )
+        found = self._find(RESULTS, {"_id": {"$in": list(keys)}}, ["value"], hint=BY_ID, batch_size=len(keys) + 1)
         return {keys[receipt["_id"]]: stored_text(receipt, "value") for receipt in found}
 
     def deliver(self, recipient: Recipient, signals: Sequence[Signal], *, drained_line: str = "") -> bool:
@@ -215,9 +218,23 @@ class Inboxes(UniqueKeys):
             return not list(self._effects.with_options(read_concern=LOCAL).aggregate(pipeline, hint="ordered"))
 
     def keep_inbox_open(self, task_id: str) -> bool:
-        """Make `close_inbox` fail in the task's current run. Returns False if the inbox is closed already."""
-        query = {**self._task(task_id), "$or": [{"$expr": {"$not": [IS_CLOSED]}}, CONTINUED]}
-        return self._update(query, [{"$set": {KEPT_OPEN: "$claim_id"}}])
+        """Make `close_inbox` fail in the task's current run. Returns False if the task does not exist."""
+        return self._update(self._task(task_id), [{"$set": {KEPT_OPEN: "$claim_id"}}])
+
+    def _remove_from_tallies(self, repeated: Sequence[NewTask]) -> None:
+        """Subtract the signals that were added to the tallies of their lines, and then found to be stored already."""
+        writes = [
+            UpdateOne(
+                {"_id": join_key(task.tenant_id, task.key.name), "tenant_id": task.tenant_id},
+                [{"$set": tally_fields(Amount(-1, -task.waiting_signal.value_size))}],
+                hint=BY_ID,
+            )
+            for task in repeated
+            if task.key and task.waiting_signal
+        ]
+        if writes:
+            with suppress(TransientError), translated(), blocked_as_contention():  # A later count corrects the tally.
+                self._database["ordering_keys"].bulk_write(writes)
 
     def note_waiting_line(self, task_id: str, line: str) -> None:
         """Tell a task to wake the holder of a line when it needs a signal, and when it ends.
