@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks import everyday_app
 from benchmarks.everyday_app import Job, app, main, send_jobs
-from outbox_core import DurableTask
+from outbox_core import Call, DurableTask
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,7 +44,8 @@ def convert(video_id: int) -> int:
 @_task(name="window.convert_all", bind=True)  # type: ignore[untyped-decorator]
 def convert_all(self: Any, after: int = 0) -> None:  # noqa: ANN401 - Celery has no types
     page = self.step.run("page", next_video_ids, after, limit=200)
-    waiting, running = list(page), {}  # type: ignore[var-annotated]
+    waiting = list(page)
+    running: dict[Call, int] = {}  # type: ignore[type-arg]
     while waiting or running:
         while waiting and len(running) < 50:  # noqa: PLR2004 - as in the manual
             video_id = waiting.pop(0)
