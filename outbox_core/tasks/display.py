@@ -41,6 +41,9 @@ PARAMETERS = "outbox_parameters"
 MAX_PAYLOAD_CHARS = 20_000
 """A page cuts arguments, results and event data at this length. Arguments are indented only if they still fit."""
 
+STEP_SECRETS = "outbox_secrets"
+"""The field of a step's outline that has the secrets in its chunks, which are not read for display."""
+
 _REPRS = frozenset({"argsrepr", "kwargsrepr"})
 _MAX_LINE_CHARS = 200
 
@@ -80,7 +83,10 @@ def hidden_in_step(name: object, stored: object) -> list[str]:
     """Return the secrets in a step's stored value. The step's name counts as the value's key."""
     if ENCODED not in (text := f"{name} {stored}") and not may_name_secret(text):
         return []
-    return hidden_values([read_message(stored).get("args")], None, [str(name)])
+    fields = read_message(stored)
+    if isinstance(secrets := fields.get(STEP_SECRETS), list):
+        return [secret for secret in secrets if isinstance(secret, str)]
+    return hidden_values([fields.get("args")], None, [str(name)])
 
 
 def read_error(stored: object, hidden: Iterable[str]) -> tuple[str, str]:

@@ -35,6 +35,7 @@ _OPTIONS_BYTES = 64 * 1024
 
 _EVENT_KEYS = frozenset({"event_id", "seq", "source", "type", "action", "subject", "data"})
 
+_ITEMIZED = ("args", "kwargs", ENCODED)
 _JSON = "application/json"
 _UNSIGNED = frozenset({"json", "pickle", "msgpack", "yaml"})
 
@@ -89,10 +90,15 @@ def encode_call(
         _require_allowed_size(request, fields, text, serializer, limits, what)
     if len(text) <= (limits.max_event_bytes if inline is None else inline):
         return Encoded(text)
-    encoded = split(fields, tenant_id, ("args", "kwargs", ENCODED), _to_json)
+    encoded = split(fields, tenant_id, _ITEMIZED, _to_json)
     if len(encoded.text) > EVENT_BYTES_CEILING:
         raise InvalidInputError("the call has too many headers; pass them as an argument")
     return encoded
+
+
+def split_message(text: str, tenant_id: str) -> Encoded:
+    """Return the outline and the chunks of a text from `encode_message`."""
+    return split(json.loads(text), tenant_id, _ITEMIZED, _to_json)
 
 
 def _require_allowed_size(
@@ -103,8 +109,12 @@ def _require_allowed_size(
         text = _checked_json(fields, what)
     elif not limits.allows_large_calls:
         require_size(len(text), limits.max_event_bytes, what)
+    require_large_size(fields, text, MAX_CANVAS_BYTES if any(map(request.get, EMBEDDED)) else MAX_CALL_BYTES, what)
+
+
+def require_large_size(fields: Mapping[str, Any], text: str, most: int, what: str) -> None:
+    """Like `require_size`, for a text that may go to chunks. `fields` are those of the text."""
     size = len(text) - (len(fields[ENCODED][2]) // 4 if ENCODED in fields else 0)  # Base64 adds a third.
-    most = MAX_CANVAS_BYTES if any(map(request.get, EMBEDDED)) else MAX_CALL_BYTES
     if size > most + _OPTIONS_BYTES:
         raise InvalidInputError(
             f"{what or 'the call'} is {size} bytes once serialized, above the limit of {most // 2**20} MiB; "

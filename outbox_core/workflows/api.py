@@ -466,7 +466,7 @@ class AsyncSteps(_Steps):
     async def _run(self, function: Callable[..., Any], args: Any, kwargs: Any, step: StoredStep) -> Any:
         log = self._log
         if step.has_result:
-            return log.result(step)
+            return await self._in_thread(log.result, step) if step.chunked_size else log.result(step)
         _require_function(step, function)
         function = log.limited(step, function)
 
@@ -486,20 +486,20 @@ class AsyncSteps(_Steps):
             with log.running(step):
                 value = await ended
             ended = await self._in_thread(log.record_value, step, value)
-        return log.result(ended)
+        return await self._in_thread(log.result, ended) if ended.chunked_size else log.result(ended)
 
     async def _await_transaction(self, body: Callable[[Any], object], client: object, step: StoredStep) -> Any:
         log = self._log
         if client is None:
             return await self._unless_ended(transactions.transaction, step, body)
         if step.has_result:
-            return log.result(step)
+            return await self._in_thread(log.result, step) if step.chunked_size else log.result(step)
         if isinstance(log, EagerLog):
             return log.result(await transact_async(log, step, body, client))
         await self._in_thread(transactions.before_transaction, log)
         step = await transact_async(log, step, body, client)
         await self._in_thread(transactions.after_transaction, log, step)
-        return log.result(step)
+        return await self._in_thread(log.result, step) if step.chunked_size else log.result(step)
 
     async def _after_yielding(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:
         """Yield first, so that an overlapping wait is refused. Awaiting a thread that has finished may not yield."""

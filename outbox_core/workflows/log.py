@@ -15,6 +15,7 @@ from celery.exceptions import Ignore
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.copying import replaced
 from outbox_core.common.ids import join_key
+from outbox_core.common.limits import DEFAULT_EVENT_BYTES
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import Suspended
@@ -321,6 +322,8 @@ class StepLog:
         if refusal := self.gate.refused.get(step.key):
             raise refusal
         ended = self.table.with_value(step, value)
+        if len(ended.value) > DEFAULT_EVENT_BYTES and len(ended.value) > self.run.limits.max_event_bytes:
+            ended = self.table.outlined(ended, self.run.effect.tenant_id)
         if step.key in self.progress.set_by:
             ended = replace(ended, sets_progress=True)
         if self._chained_request is not None and not self._chained_request.chain:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.copying import created, replaced
+from outbox_core.common.limits import MAX_CALL_BYTES
 from outbox_core.engine.workflows.steps import (
     BODY,
     MAX_ENTRIES,
@@ -20,8 +21,9 @@ from outbox_core.engine.workflows.steps import (
 )
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_step
-from outbox_core.tasks.display import hidden_in_step
-from outbox_core.tasks.values.encoding import encode_result
+from outbox_core.tasks.display import STEP_SECRETS, hidden_in_step
+from outbox_core.tasks.serialization import split_message
+from outbox_core.tasks.values.encoding import encode_result, require_result_size
 from outbox_core.workflows.numbers import StepNumbers
 from outbox_core.workflows.outcomes import decode_result
 
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
     from datetime import datetime
 
+    from outbox_core.engine.model.chunks import Chunk
     from outbox_core.engine.workflows.pages import Ranges
     from outbox_core.engine.workflows.steps import Signal, StepKey, Workflow
     from outbox_core.tasks.values.hashing import Arguments
@@ -84,6 +87,15 @@ class StepTable:
         self.size = sum(step.size for step in (*in_document.values(), *kept))
         """The size of the steps that are not in pages."""
         self._paged_size = sum(step.size for step in self.steps.values()) - self.size
+        self._chunked_sizes: dict[StepKey, int] = {}
+        """The sizes of the functions' results that are in chunks, or are about to be."""
+        for step in workflow.steps.values():
+            if step.chunked_size:
+                self._chunked_sizes[step.key] = step.chunked_size
+        self.new_chunks: dict[StepKey, tuple[Chunk, ...]] = {}
+        """The chunks of the results whose steps are not stored yet."""
+        self._new_texts: dict[StepKey, str] = {}
+        """The whole texts of those results until the task has got them, so that this run does not read its chunks."""
         taken = {step.signal for step in in_document.values()}
         self._unread = {at: signal for at, signal in sorted(workflow.signals.items()) if at not in taken}
         self.calls: dict[StepKey, Call[Any]] = {}
@@ -231,6 +243,9 @@ class StepTable:
             earlier = self.steps.get(step.key)
             self.size += step.size - (earlier.size if earlier else 0)
             self.steps[step.key] = self.in_document[self.position_of(step.key)] = step
+            if step.key in self.new_chunks:
+                del self.new_chunks[step.key]
+                self._chunked_sizes[step.key] = step.chunked_size  # A transaction's last try may have returned less.
         self.set_aside.pop(step.key, None)
 
     def note_moved(self, positions: Iterable[int], ranges: Ranges) -> None:
@@ -243,11 +258,12 @@ class StepTable:
 
     def require_results_fit(self) -> None:
         """Refuse further work if the task has too many results."""
-        if self.size + self._paged_size > MAX_RESULT_BYTES:
-            problem = f"task {self._task.name}: the results of a task's steps are limited to {MAX_RESULT_BYTES} bytes"
-            raise self._gate.refuse(
-                InvalidInputError(f"{problem}; return ids, or continue in another task with self.replace")
-            )
+        if self.size + self._paged_size + sum(self._chunked_sizes.values()) > MAX_RESULT_BYTES:
+            raise self._gate.refuse(self._too_many_results())
+
+    def _too_many_results(self) -> InvalidInputError:
+        problem = f"task {self._task.name}: the results of a task's steps are limited to {MAX_RESULT_BYTES} bytes"
+        return InvalidInputError(f"{problem}; return ids, or continue in another task with self.replace")
 
     # Values
 
@@ -257,7 +273,28 @@ class StepTable:
         if (options := self.options.get(step.key)) and options.result_type:
             value, notes = self._typed(options.result_type.dump, step.label, value)
         encoded = encode_result(self._task.app, self._task.serializer, step, value, notes)
+        if len(encoded) > MAX_CALL_BYTES:
+            self._typed(require_result_size, step, encoded)
         return replaced(step, value=encoded, at=self._now())
+
+    def outlined(self, step: StoredStep, tenant_id: str) -> StoredStep:
+        """Return an ended step with its value in `new_chunks`. Raises InvalidInputError if the task has no room.
+
+        The room is reserved at once, because parallel steps have all passed `require_results_fit` already.
+        """
+        secrets = hidden_in_step(step.name, step.value)
+        outline, chunks = split_message(step.value, tenant_id)
+        if secrets:
+            outline = json.dumps({**json.loads(outline), STEP_SECRETS: secrets})
+        size = len(step.value)
+        with self._gate.lock:
+            self._chunked_sizes.pop(step.key, None)
+            if self.size + self._paged_size + sum(self._chunked_sizes.values()) + size > MAX_RESULT_BYTES:
+                raise self._gate.refuse(self._too_many_results())
+            self._chunked_sizes[step.key] = size
+            self.new_chunks[step.key] = chunks
+            self._new_texts[step.key] = step.value
+        return replaced(step, value=outline, chunked_size=size)
 
     def value_of(self, step: StoredStep, *, propagate: bool = False) -> Any:
         """Return the value of a step, or of the signal that it has taken. A large one is read from its chunks.
@@ -266,13 +303,14 @@ class StepTable:
         """
         if step.signal is not None and (signal := self.workflow.signal_of(step)):
             return json.loads(signal.value)
-        value, notes = decode_result(self._task.app, self._task.serializer, step.value, propagate=propagate)
+        text = self._new_texts.pop(step.key, step.value) if step.chunked_size else step.value
+        value, notes = decode_result(self._task.app, self._task.serializer, text, propagate=propagate)
         if (options := self.options.get(step.key)) and options.result_type:
             return self._typed(options.result_type.load, step.label, value, notes)
         return value
 
     def _typed(self, convert: Callable[..., Any], *args: object) -> Any:
-        """Convert a value, and fail the task if it does not fit the step's `result_type`."""
+        """Convert or check a value, and fail the task if it does not fit the step's `result_type`, or is too large."""
         try:
             return convert(*args)
         except InvalidInputError as error:  # The function has succeeded, so no handler of its failure may run.

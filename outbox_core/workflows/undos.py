@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.workflows.steps import MAX_UNDO_BYTES, MAX_UNDOS, Undo
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import held_keys, refuse_held_limit
@@ -175,7 +174,7 @@ class Undos:
             if undo.use and (undo.name, undo.signature) in signatures:
                 step = self._table.steps.get((undo.name, undo.step_number))
                 is_known = has_ended or (step is not None and step.is_settled(self._run.now()))
-                if is_known and not (step and is_large(step.value)) and _call_of(self._with_result(undo)) in inherited:
+                if is_known and _call_of(self._with_result(undo)) in inherited:
                     self._change(position, undo.dropped(is_after_step=True))
 
     def _with_result(self, undo: Undo) -> Undo:
@@ -183,8 +182,6 @@ class Undos:
         return undo if step is None else replace(undo, result=self._encoded_result(step))
 
     def _encoded_result(self, step: StoredStep) -> str:
-        if is_large(step.value):
-            raise InvalidInputError(f"the result of step {step.label!r} is too large for an undo of a replaced task")
         if step.signal is None:
             return step.value
         return encode_value(self._task.app, self._task.serializer, f"step {step.label!r}", self._table.value_of(step))

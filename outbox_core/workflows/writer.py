@@ -157,6 +157,8 @@ class StepWriter:
         run = self._run
         if step.value:
             self._output.note_finished(step.label)
+        if step.chunked_size:
+            self._write_chunks(self._table.new_chunks[step.key], CHUNK_CHECK, transaction)
         position, path = self._prepare(step)
         if not self.taken:
             run.store.effects.record_step(run.claim, position, step, transaction, lease_ends, path=path)
@@ -212,9 +214,14 @@ class StepWriter:
 
     def store_chunks(self, chunks: Sequence[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
         """Store chunks. The task lists them first, so that an erasure finds them even after a crash in between."""
+        self.patiently(partial(self._write_chunks, chunks, keep))
+
+    def _write_chunks(self, chunks: Sequence[Chunk], keep: timedelta, transaction: Transaction | None = None) -> None:
+        """A step's transaction includes both writes. It would conflict with a listing outside it."""
         effects = self._run.store.effects
-        self.patiently(partial(effects.list_chunks, self._run.claim, [chunk.chunk_id for chunk in chunks]))
-        self.patiently(partial(effects.store_chunks, chunks, keep))
+        with suppress(RevokedError):  # The step of a revoked call is still stored, and that write ends the run.
+            effects.list_chunks(self._run.claim, [chunk.chunk_id for chunk in chunks], transaction)
+        effects.store_chunks(chunks, keep, transaction)
 
     # Pages; see `engine/workflows/pages.py`
 

@@ -27,6 +27,14 @@ def slow_runs(self, *seconds):
     return "finished"
 
 
+@shared_task(name="large_results", bind=True)
+def large_results(self):
+    first = self.step.run("first", lambda: noted(self, "first") * 3_000_000)
+    second = self.step.transaction("second", lambda _transaction: noted(self, "second") * 2_000_000)
+    self.step.wait_for("go")
+    return [first.count("first"), second.count("second")]
+
+
 @shared_task(name="every_step", bind=True)
 def every_step(self):
     first = self.step.run("first", noted, self, "first")

@@ -354,7 +354,7 @@ def test_an_async_task_awaits_every_kind_of_step(app, flows):
 
 BAD = {
     "its result cannot be stored": lambda self, _: self.step.run("odd", object),
-    "OUTBOX_MAX_EVENT_BYTES": lambda self, _: self.step.run("large", lambda: "x" * 300_000),
+    "above the limit of 16 MiB": lambda self, _: self.step.run("large", lambda: "x" * 17_000_000),
     "limited to 67108864 bytes": lambda self, _: [self.step.run("large", lambda: "x" * 250_000) for _ in range(280)],
     "not the result of a call": lambda self, _: self.step.run("called", "done"),
     "a step's name must be": lambda self, _: self.step.run(print, print),

@@ -86,6 +86,15 @@ def test_a_busy_prefork_pool_shares_writes_although_members_are_killed_revoked_a
     assert isinstance(interrupted.get(30, propagate=False), SoftTimeLimitExceeded)
 
 
+def test_a_later_run_gets_results_of_many_megabytes(shop):
+    shop.worker()
+    result = send(shop, "large_results")
+    await_wait(shop, result, "go")
+    shop.app.outbox.signal(result.id, "go")
+    assert result.get(60) == [3_000_000, 2_000_000]
+    assert [shop.notes(result).count(name) for name in ("first", "second")] == [1, 1]
+
+
 def test_the_hard_time_limit_ends_a_resumed_run(shop):
     shop.worker()
     result = send(shop, "slow_runs", 0, 60, time_limit=2)

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.engine.model.chunks import Chunk
 
 CHUNKS = "chunks"
@@ -45,10 +46,12 @@ def unlisted_chunks(
 class ChunkWrites(EffectCollections):
     """The methods for chunks.
 
-    Chunks are written outside any transaction, so that two calls with the same chunk do not conflict.
+    The chunks of calls are written outside any transaction, so that two calls with the same chunk do not conflict.
     """
 
-    def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
+    def store_chunks(
+        self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK, transaction: Transaction | None = None
+    ) -> None:
         """Store the pieces of large values for at least `keep`. `enqueue` stores the chunks of its calls itself."""
         times = {"check_at": self._now() + keep}
         if keep > CHUNK_CHECK:  # A later write resets `check_at`, but must not shorten `keep`.
@@ -62,10 +65,10 @@ class ChunkWrites(EffectCollections):
             documents.append({**own, **times, "data": zlib.compress(chunk.text.encode(), 1)})
             size += len(chunk.text)
             if size >= _CHARS_PER_WRITE:
-                self._set_in(None, CHUNKS, documents)
+                self._set_in(transaction, CHUNKS, documents)
                 documents = []
                 size = 0
-        self._set_in(None, CHUNKS, documents)
+        self._set_in(transaction, CHUNKS, documents)
 
     def chunks(self, chunk_ids: Sequence[str]) -> Mapping[str, str]:
         """Return the text of each of these chunks that exists."""

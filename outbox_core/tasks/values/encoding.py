@@ -7,6 +7,7 @@ paths at which it occurs, such as `{"tuple": ["['size']"]}`.
 
 from __future__ import annotations
 
+import json
 import sys
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -26,12 +27,19 @@ from celery.result import AsyncResult, GroupResult, result_from_tuple
 from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
 
-from outbox_core.common.limits import EVENT_BYTES_CEILING, Limits
+from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_CALL_BYTES, Limits
 from outbox_core.common.pickles import present_module, stored_module
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.results import bind_to_tenants, bound_tenants
-from outbox_core.tasks.serialization import decode_message, encode_call, encode_message, require_shallow, require_size
+from outbox_core.tasks.serialization import (
+    decode_message,
+    encode_call,
+    encode_message,
+    require_large_size,
+    require_shallow,
+    require_size,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -73,7 +81,7 @@ def encode_value(app: Any, serializer: str, what: str, value: object) -> str:
     try:
         require_shallow([value])
         text = _encoded(serializer, value, {})
-        require_size(len(text), _max_bytes(app), "its result")
+        require_size(len(text), _limits(app).max_event_bytes, "its result")
     except InvalidInputError as error:
         raise InvalidInputError(f"{what}: {error}") from None
     return text
@@ -82,10 +90,12 @@ def encode_value(app: Any, serializer: str, what: str, value: object) -> str:
 def encode_result(app: Any, serializer: str, step: StoredStep, value: object, typed: Mapping[str, Any] | None) -> str:
     """Like `encode_value`, for what a step's function has returned. `typed` has the notes of its `result_type`.
 
-    The outbox's own objects are stored with their types, and have more room, because the task did not choose them.
+    Only a lowered limit is checked here; see `require_result_size`. The outbox's own objects are stored with their
+    types, and have more room under it, because the task did not choose them.
     """
     notes = {TYPED: typed} if typed else {}
-    max_bytes = _max_bytes(app)
+    limits = _limits(app)
+    max_bytes = limits.max_event_bytes
     try:
         require_shallow([value])
         text = ""
@@ -98,15 +108,20 @@ def encode_result(app: Any, serializer: str, step: StoredStep, value: object, ty
                     value, notes, max_bytes = plain, {**notes, OWN_TYPES: types}, EVENT_BYTES_CEILING
             can_be_typed = typed is None and step.kind is not StepKind.CALL
             text = _encoded(serializer, value, notes, _USE_RESULT_TYPE if can_be_typed else "")
-        if len(text) > max_bytes:  # Notes do not count.
+        if len(text) > max_bytes and not limits.allows_large_calls:  # Notes do not count.
             require_size(len(_encoded(serializer, value, {})), max_bytes, "its result")
     except InvalidInputError as error:
         raise InvalidInputError(f"step {step.label!r}: {error}") from None
     return text
 
 
-def _max_bytes(app: Any) -> int:
-    return (app.outbox.runtime.limits if hasattr(app, "outbox") else Limits()).max_event_bytes
+def require_result_size(step: StoredStep, text: str) -> None:
+    """Raise InvalidInputError if a text from `encode_result` is larger than a called task's result may be."""
+    require_large_size(json.loads(text), text, MAX_CALL_BYTES, f"step {step.label!r}: its result")
+
+
+def _limits(app: Any) -> Limits:
+    return app.outbox.runtime.limits if hasattr(app, "outbox") else Limits()
 
 
 def _encoded(serializer: str, value: object, notes: Mapping[str, Any], advice: str = "") -> str:

@@ -271,6 +271,13 @@ def collects_outcomes(self, length):
 
 
 @_task
+def returns_much(self):
+    _note("saw", ("a", self.step.run("a", lambda: _work("a") + " " * 2 * _LARGE).strip()))
+    _note("saw", ("reserve", self.step.transaction("reserve", lambda one: _reserve(one) + " " * 2 * _LARGE).strip()))
+    _run_step(self, "after")
+
+
+@_task
 def becomes_a_chain(self):
     self.replace(sleeper.si().set(task_id="head") | child.si("never"))
 
@@ -479,6 +486,14 @@ def _has_outcomes(length):
     return check
 
 
+def _has_large_results(scene):
+    yield from _finishes("a", "after", cards=1)(scene)
+    needed = {chunk_id for step in _steps(scene).values() for chunk_id in chunk_ids(step["value"])}
+    stored = {chunk["_id"] for chunk in scene.raw("chunks")}
+    if len(needed) != 2 or not needed <= stored <= set(_row(scene).get("chunks", ())):
+        yield "a chunk is missing, or an erasure would not find it"
+
+
 def _both_revoked(scene):
     ended = [row.get("outcome") for row in scene.raw("trigger_effects") if not row["bot_id"].startswith("outbox.")]
     if ended != ["revoked", "revoked"]:
@@ -567,6 +582,7 @@ OF_STEPS = (
     _play("version", _stored(has_versions), _finishes("a")),
     _play("own retries of a step", _stored(retries_a_step), _retries_are_used_once, _rounds(3), "T31"),
     _play("kept step error", _stored(fails_after_a_final_error), _finishes("charge"), promise="T31"),
+    _play("large results of steps", _stored(returns_much), _has_large_results),
     _outcomes_play("outcomes of a call", 1),
     _outcomes_play("large outcomes of a call", _LARGE),
     _play("cancelling a replaced task", _stored(becomes_a_chain, _rounds(2)), _both_stopped, _cancel, **_STOPPED),

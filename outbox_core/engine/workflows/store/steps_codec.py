@@ -196,7 +196,7 @@ def result_update(queue: str, position: int, step: StoredStep, *, announces: boo
 def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[StoredStep]]:
     """Return the fields that a replacement inherits with a task's id, and the task's steps, each with its signal.
 
-    The fields include the progress, the unread signals and the undos.
+    The fields include the progress, the unread signals, and the undos with the chunks of their results.
     """
     fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
     if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
@@ -210,6 +210,8 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     if workflow is not None and (undos := [undo for _at, undo in sorted(workflow.undos.items()) if undo.signature]):
         fields["undos"] = {str(at): replace(undo, use=0).document() for at, undo in enumerate(undos)}
         fields["has_undo"] = True
+        if ids := [chunk_id for undo in undos for chunk_id in chunk_ids(undo.result)]:
+            fields["chunks"] = ids
     if workflow is None or not workflow.received:
         return fields, []
     if workflow.has_read_signal:
