@@ -89,13 +89,13 @@ if TYPE_CHECKING:
     from outbox_core.tasks.protocols import TaskSignature as TaskSignature
     from outbox_core.tasks.protocols import TypedTask as TypedTask
     from outbox_core.tasks.signals.model import Signal as Signal
+    from outbox_core.tasks.started import Call as Call
     from outbox_core.tasks.task import DurableTask as DurableTask
     from outbox_core.tasks.typed import AsyncDurableTask as AsyncDurableTask
     from outbox_core.tasks.typed import durable_task as durable_task
     from outbox_core.telemetry.metrics import Overview as Overview
     from outbox_core.worker.celery.install import install as install
     from outbox_core.worker.lifecycle_consumer import LifecycleConsumer as LifecycleConsumer
-    from outbox_core.workflows.started import Call as Call
 
 _EXPORTS = {
     "boards.api": "Boards",
@@ -141,12 +141,12 @@ _EXPORTS = {
     "tasks.output.model": "OutputItem OutputPage",
     "tasks.protocols": "TaskResult TaskSignature TypedTask",
     "tasks.signals.model": "Signal",
+    "tasks.started": "Call",
     "tasks.task": "DurableTask",
     "tasks.typed": "AsyncDurableTask durable_task",
     "telemetry.metrics": "Overview",
     "worker.celery.install": "install",
     "worker.lifecycle_consumer": "LifecycleConsumer",
-    "workflows.started": "Call",
 }
 _MODULE_BY_NAME = {name: f"outbox_core.{module}" for module, names in _EXPORTS.items() for name in names.split()}
 

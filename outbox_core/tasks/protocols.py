@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Duration
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.signals.model import Signal
-    from outbox_core.workflows.started import Call
+    from outbox_core.tasks.started import Call
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")

@@ -29,6 +29,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, current_step, running_attempts
 from outbox_core.tasks.sending.undos import require_undo
+from outbox_core.tasks.started import Call
 from outbox_core.tasks.task import calling_task, is_durable
 from outbox_core.tasks.values.hashing import NO_ARGUMENTS, Arguments, Given
 from outbox_core.workflows import calling, replies, transactions, waits
@@ -36,7 +37,6 @@ from outbox_core.workflows.calls import given_by_signature
 from outbox_core.workflows.eager import EagerLog
 from outbox_core.workflows.gate import Suspension
 from outbox_core.workflows.options import StepOptions, step_options
-from outbox_core.workflows.started import Call
 from outbox_core.workflows.timers import check_timers
 from outbox_core.workflows.transactions import transact_async
 
@@ -466,7 +466,7 @@ class AsyncSteps(_Steps):
     async def _run(self, function: Callable[..., Any], args: Any, kwargs: Any, step: StoredStep) -> Any:
         log = self._log
         if step.has_result:
-            return log.result(step)
+            return await self._in_thread(log.result, step) if step.chunked_size else log.result(step)
         _require_function(step, function)
         function = log.limited(step, function)
 
@@ -486,20 +486,20 @@ class AsyncSteps(_Steps):
             with log.running(step):
                 value = await ended
             ended = await self._in_thread(log.record_value, step, value)
-        return log.result(ended)
+        return await self._in_thread(log.result, ended) if ended.chunked_size else log.result(ended)
 
     async def _await_transaction(self, body: Callable[[Any], object], client: object, step: StoredStep) -> Any:
         log = self._log
         if client is None:
             return await self._unless_ended(transactions.transaction, step, body)
         if step.has_result:
-            return log.result(step)
+            return await self._in_thread(log.result, step) if step.chunked_size else log.result(step)
         if isinstance(log, EagerLog):
             return log.result(await transact_async(log, step, body, client))
         await self._in_thread(transactions.before_transaction, log)
         step = await transact_async(log, step, body, client)
         await self._in_thread(transactions.after_transaction, log, step)
-        return log.result(step)
+        return await self._in_thread(log.result, step) if step.chunked_size else log.result(step)
 
     async def _after_yielding(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:
         """Yield first, so that an overlapping wait is refused. Awaiting a thread that has finished may not yield."""

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Duration
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
+    from outbox_core.tasks.started import Call
     from outbox_core.workflows.log import StepLog
-    from outbox_core.workflows.started import Call
 
 FOREVER = timedelta(days=36_500)
 _DELIVERY_CHECK = timedelta(seconds=1)
