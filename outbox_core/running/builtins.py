@@ -44,6 +44,7 @@ from outbox_core.common.redaction import hidden_values
 from outbox_core.common.tags import only_tags
 from outbox_core.engine.keys.named import Named
 from outbox_core.engine.keys.staged import RELAY
+from outbox_core.engine.model.awaited import left_by_failed
 from outbox_core.engine.model.chunks import Chunk, is_large, unpacked
 from outbox_core.engine.model.deadlines import DEADLINE_PASSED
 from outbox_core.engine.model.effect import (
@@ -490,10 +491,11 @@ def _revoke_children(self: _OwnTask, *ids: str) -> None:
     run = self.attempt.run
     stopped_ids = [one.removeprefix(STOPPED_TASK) for one in ids if one.startswith(STOPPED_TASK)]
     stopped = run.store.effects.relatives(stopped_ids) if stopped_ids else ()
+    left = left_by_failed(run.store.effects.relatives, [one for task in stopped for one in task.started_ids])
     revoke_tasks(
         self.app.outbox.store,
         run.runtime,
-        valid_task_ids(ids),
+        valid_task_ids([*ids, *left]),
         run.effect.tenant_id,
         terminate=any(task.is_terminated for task in stopped),
         without_undo=any(task.skips_undo for task in stopped),

@@ -11,6 +11,7 @@ from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import as_id
 from outbox_core.common.reused_ids import STARTED_BY, keeps_dropped
+from outbox_core.engine.model.awaited import left_by_failed
 from outbox_core.engine.model.causes import current_cause
 from outbox_core.engine.model.effect import id_taken
 from outbox_core.engine.model.outcomes import Postponed, Suspended
@@ -101,8 +102,9 @@ def revoke(log: StepLog | EagerLog, key: StepKey, *, terminate: bool) -> None:
     """Revoke the tasks of a started call. A call that has succeeded lists none."""
     if not isinstance(log, EagerLog):
         store, run, task_ids = outbox_of(log.task).store, log.run, log.table.steps[key].children
+        left = log.writer.patiently(partial(left_by_failed, run.store.effects.relatives, task_ids))
         log.writer.patiently(
-            partial(revoke_tasks, store, run.runtime, task_ids, run.effect.tenant_id, terminate=terminate)
+            partial(revoke_tasks, store, run.runtime, [*task_ids, *left], run.effect.tenant_id, terminate=terminate)
         )
 
 

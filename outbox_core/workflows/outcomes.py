@@ -28,12 +28,16 @@ def encode_outcomes(app: Any, serializer: str, step: StoredStep, chord: Chord, t
     shape = [chord.shape] if is_group else chord.shape[:1]
     parts = ((path, chord.parts[task_id]) for path, task_id in _paths(shape))
     errors = [[path, encoded_cause(app, serializer, part)] for path, part in parts if not part.succeeded]
-    return encode_call_result(app, serializer, step, results if is_group else results[0], tenant_id, errors=errors)
+    # An operator may have retried its tasks since a `get` has raised the error, which later runs must raise too.
+    notes: dict[str, Any] = {"errors": errors} | ({"raised": step.error} if step.started_id else {})
+    return encode_call_result(app, serializer, step, results if is_group else results[0], tenant_id, **notes)
 
 
 def decode_result(app: Any, serializer: str, text: str, *, propagate: bool = False) -> tuple[Any, dict[str, Any]]:
     """Return a step's value, with any errors of its called tasks in their places, and the notes of its result type."""
     value, notes = decode_with_notes(app, serializer, text)
+    if propagate and notes.get("raised"):
+        raise decode_error(app, serializer, notes["raised"])
     if not notes.get("errors"):
         return from_plain(value, notes.get(OWN_TYPES, {})), notes.get(TYPED, {})
     if propagate:

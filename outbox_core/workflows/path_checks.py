@@ -139,7 +139,8 @@ class PathChecks:
             return
         request = self._task.request
         has_followers = bool(request.callbacks or request.chain or request.chord or self._run.call.members)
-        has_unfinished_calls = step.kind is StepKind.CALL and not step.has_result
+        steps = (step, *(one for one in self._table.in_document.values() if one.started_id))
+        has_unfinished_calls = any(one.kind is StepKind.CALL and not one.has_result for one in steps)
         is_abandoning = has_unfinished_calls or (has_followers and not self._is_sleep_over(step))
         if is_abandoning or self._sent.has_assumed or not self._may_omit_wait:
             self.leave_path(END)

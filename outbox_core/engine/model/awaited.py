@@ -8,7 +8,7 @@ from outbox_core.engine.model.effect import RESTORED
 from outbox_core.engine.model.states import State
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
 
@@ -25,6 +25,21 @@ def awaited_tasks(read: ReadTasks, task: StoredEffect) -> Iterator[StoredEffect]
         called = [one for one in read(task_ids) if one.members]
         yield from called
         callers = [one for one in called if one.is_unfinished or one.is_continued or one.was_stopped]
+
+
+def left_by_failed(read: ReadTasks, task_ids: Iterable[str]) -> list[str]:
+    """Return the ids of the calls that failed tasks have left running, among these called tasks and below them.
+
+    A task that is kept for a retry lets its started calls go on, but a stop of its caller must reach them.
+    """
+    left: list[str] = []
+    seen: set[str] = set()
+    while task_ids := sorted(set(task_ids) - seen):
+        seen.update(task_ids)
+        ended = [one for one in read(task_ids) if one.members and (one.state == State.FAILED or one.is_continued)]
+        left += [task_id for one in ended if not one.is_continued for task_id in one.dependent_tasks]
+        task_ids = [task_id for one in ended for task_id in one.started_ids]
+    return left
 
 
 def has_undos_to_end(read: ReadTasks, tasks: Sequence[StoredEffect]) -> bool:

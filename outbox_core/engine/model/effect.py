@@ -701,3 +701,5 @@ class Revoked:
     replaced: bool = False
     failed: bool = False
     """Whether it had failed. Its result remains that failure."""
+    called: tuple[str, ...] = ()
+    """Its `dependents`, and the tasks of its calls that have failed."""

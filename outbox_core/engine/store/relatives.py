@@ -207,4 +207,5 @@ def _revoked(row: StoredEffect) -> Revoked:
     queue = row.queue.name
     claimed = row.state == State.CLAIMED
     task_id = split_key(row.effect_id)[-1]
-    return Revoked(row.tenant_id, task_id, queue, claimed, tuple(row.dependent_tasks), bool(row.replaced_by))
+    dependents, called = tuple(row.dependent_tasks), tuple(row.started_ids)
+    return Revoked(row.tenant_id, task_id, queue, claimed, dependents, bool(row.replaced_by), called=called)

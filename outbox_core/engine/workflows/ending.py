@@ -81,7 +81,11 @@ def calls_after_outcome(
     if settled.outcome in {DropReason.REVOKED, DropReason.IGNORED, RAISED}:
         if children is None:
             children = unfinished_children(call.workflow.steps.values()) if call.workflow else ()
-        calls += revoking(entropy, effect.tenant_id, effect.queue, children, like=effect.task_id)
+        steps = (*call.workflow.steps.values(), *call.workflow.set_aside) if call.workflow else ()
+        has_calls = any(step.children for step in steps)
+        calls += revoking(
+            entropy, effect.tenant_id, effect.queue, children, like=effect.task_id, has_failed_calls=has_calls
+        )
     may_leave_signals = call.workflow and call.workflow.received and (call.unique_key or call.workflow.waiting_lines)
     if may_leave_signals and settled.outcome in CANCELLED_OUTCOMES:
         calls.append(leaving_signals(entropy, effect.tenant_id, effect.queue, effect.task_id))
@@ -175,7 +179,8 @@ def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: StoredQueu
 def ending_relatives(entropy: Entropy, task: StoredEffect, queue: StoredQueue) -> list[NewTask]:
     """Return the calls that end the tasks which a stopped task continues, waits for or was replaced by."""
     replaced = ending_replaced(entropy, task.tenant_id, queue, task.continues)
-    revoked = revoking(entropy, task.tenant_id, queue, task.dependent_tasks, like=task.task_id)
+    children, has_calls = task.dependent_tasks, bool(task.started_ids)
+    revoked = revoking(entropy, task.tenant_id, queue, children, like=task.task_id, has_failed_calls=has_calls)
     return [*replaced, *revoked]
 
 
@@ -240,13 +245,20 @@ def continuing(
 
 
 def revoking(
-    entropy: Entropy, tenant_id: str, queue: StoredQueue, children: Sequence[str], *, like: str = ""
+    entropy: Entropy,
+    tenant_id: str,
+    queue: StoredQueue,
+    children: Sequence[str],
+    *,
+    like: str = "",
+    has_failed_calls: bool = False,
 ) -> list[NewTask]:
     """Return a call that revokes `children`, the tasks that depend on an ended one, or nothing if there are none.
 
-    If the task with the id `like` was terminated, or stopped without its undos, then so are they.
+    If the task with the id `like` was terminated, or stopped without its undos, then so are they. If it
+    `has_failed_calls`, the call also revokes what those have left running.
     """
-    stopped = [STOPPED_TASK + like] if like and children else []
+    stopped = [STOPPED_TASK + like] if like and (children or has_failed_calls) else []
     return _own_call(REVOKE_CHILDREN, entropy, tenant_id, queue, [*children, *stopped])
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, RANDOM_UUID, Id, as_id, is_event_id, split_key, task_key
 from outbox_core.common.system import retry_transient
+from outbox_core.engine.model.awaited import left_by_failed
 from outbox_core.engine.model.effect import DEFAULT_TENANT, Revoked
 from outbox_core.engine.model.hints import hint_queue
 from outbox_core.engine.model.matches import may_be_call_id
@@ -128,7 +129,8 @@ def revoke_tasks(
     seen = {(task.tenant_id, task.task_id) for task in remaining}
     while remaining:
         task = remaining.pop()
-        if new := [task_id for task_id in task.dependents if (task.tenant_id, task_id) not in seen]:
+        dependents = [*task.dependents, *left_by_failed(store.tenant(task.tenant_id).effects.relatives, task.called)]
+        if new := [task_id for task_id in dependents if (task.tenant_id, task_id) not in seen]:
             seen.update((task.tenant_id, task_id) for task_id in new)
             found = revoke(new, task.tenant_id)
             remaining += [*found, *(_stopped_earlier(store, new, task.tenant_id, found) if terminate else ())]
