@@ -250,21 +250,27 @@ class TaskSteps(FunctionSteps, Protocol):
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...
 
     @overload
-    def receive(self, name: str, sources: str | Iterable[str], /) -> Signal: ...
-
-    @overload
-    def receive(
-        self, name: str, sources: str | Iterable[str], /, timeout: Duration | datetime | None, *, close: bool = False
-    ) -> Signal | None: ...
-
-    @overload
-    def receive(self, name: str, sources: Call[_T] | Iterable[Call[_T]], /) -> Call[_T]: ...
+    def receive(self, name: str, signal_names: str | Iterable[str], /) -> Signal: ...
 
     @overload
     def receive(
         self,
         name: str,
-        sources: Call[_T] | Iterable[Call[_T]],
+        signal_names: str | Iterable[str],
+        /,
+        timeout: Duration | datetime | None,
+        *,
+        close: bool = False,
+    ) -> Signal | None: ...
+
+    @overload
+    def receive(self, name: str, signal_names: Call[_T] | Iterable[Call[_T]], /) -> Call[_T]: ...
+
+    @overload
+    def receive(
+        self,
+        name: str,
+        signal_names: Call[_T] | Iterable[Call[_T]],
         /,
         timeout: Duration | datetime | None,
         *,
@@ -273,13 +279,13 @@ class TaskSteps(FunctionSteps, Protocol):
 
     # mypy cannot infer a type variable from a list of names and calls.
     @overload
-    def receive(self, name: str, sources: Iterable[str | Call[Any]], /) -> Signal | Call[Any]: ...
+    def receive(self, name: str, signal_names: Iterable[str | Call[Any]], /) -> Signal | Call[Any]: ...
 
     @overload
     def receive(
         self,
         name: str,
-        sources: Iterable[str | Call[Any]],
+        signal_names: Iterable[str | Call[Any]],
         /,
         timeout: Duration | datetime | None,
         *,
@@ -352,21 +358,27 @@ class AsyncTaskSteps(AsyncFunctionSteps, Protocol):
     async def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...
 
     @overload
-    async def receive(self, name: str, sources: str | Iterable[str], /) -> Signal: ...
+    async def receive(self, name: str, signal_names: str | Iterable[str], /) -> Signal: ...
 
     @overload
     async def receive(
-        self, name: str, sources: str | Iterable[str], /, timeout: Duration | datetime | None, *, close: bool = False
+        self,
+        name: str,
+        signal_names: str | Iterable[str],
+        /,
+        timeout: Duration | datetime | None,
+        *,
+        close: bool = False,
     ) -> Signal | None: ...
 
     @overload
-    async def receive(self, name: str, sources: Call[_T] | Iterable[Call[_T]], /) -> Call[_T]: ...  # type: ignore[overload-overlap]
+    async def receive(self, name: str, signal_names: Call[_T] | Iterable[Call[_T]], /) -> Call[_T]: ...  # type: ignore[overload-overlap]
 
     @overload
     async def receive(  # type: ignore[overload-overlap]
         self,
         name: str,
-        sources: Call[_T] | Iterable[Call[_T]],
+        signal_names: Call[_T] | Iterable[Call[_T]],
         /,
         timeout: Duration | datetime | None,
         *,
@@ -375,14 +387,14 @@ class AsyncTaskSteps(AsyncFunctionSteps, Protocol):
 
     @overload
     async def receive(
-        self, name: str, sources: Iterable[str | Call[Any]], /
+        self, name: str, signal_names: Iterable[str | Call[Any]], /
     ) -> Signal | Call[Coroutine[None, None, Any]]: ...
 
     @overload
     async def receive(
         self,
         name: str,
-        sources: Iterable[str | Call[Any]],
+        signal_names: Iterable[str | Call[Any]],
         /,
         timeout: Duration | datetime | None,
         *,

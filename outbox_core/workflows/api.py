@@ -306,7 +306,7 @@ class Steps(_Steps):
     def receive(
         self,
         name: str,
-        sources: str | Call[Any] | Iterable[str | Call[Any]],
+        signal_names: str | Call[Any] | Iterable[str | Call[Any]],
         /,
         timeout: Duration | datetime | None = None,
         *,
@@ -317,7 +317,7 @@ class Steps(_Steps):
         It returns None at the timeout, and `timeout=0` only looks. With `close=True`, a timeout also closes the inbox,
         so that later signals are refused.
         """
-        names, calls = self._sources(name, sources, timeout, close=close)
+        names, calls = self._sources(name, signal_names, timeout, close=close)
         with self._entered(name, StepKind.RECEIVE) as step:
             return waits.receive(self._log, step, names, timeout, close=close, calls=calls)
 
@@ -391,14 +391,14 @@ class AsyncSteps(_Steps):
     def receive(
         self,
         name: str,
-        sources: str | Call[Any] | Iterable[str | Call[Any]],
+        signal_names: str | Call[Any] | Iterable[str | Call[Any]],
         /,
         timeout: Duration | datetime | None = None,
         *,
         close: bool = False,
     ) -> Awaited:
         """Like `Steps.receive`."""
-        names, calls = self._sources(name, sources, timeout, close=close)
+        names, calls = self._sources(name, signal_names, timeout, close=close)
         receive = partial(waits.receive, names=names, timeout=timeout, close=close, calls=calls)
         return self._tracked(name, StepKind.RECEIVE, partial(self._after_yielding, receive))
 
