@@ -285,6 +285,7 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
         took = "" if step.duration is None else f", in {span(step.duration)}"
         kind = f"{step.kind}, which a run need not meet" if step.is_unreached else step.kind
         yield f"  {step.label} ({kind}) at {moment(step.at)}{took}" + (f": {result}" if result else "")
+    yield from _started_lines(found, shown)
     if found.skipped_wait:
         yield f"skipped wait: a run took another path, and did not return to {found.skipped_wait!r}"
     if found.patches:
@@ -302,6 +303,16 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
         yield f"  and {more:,} more; --json shows {listed}"
     for question in [one for one in found.questions if one.state == "read"][:shown]:
         yield f"question without a reply: {question.name} (id {question.signal_id}) {question.value}".rstrip()
+
+
+def _started_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
+    if found.started:
+        yield f"started calls in progress ({len(found.started):,}):"
+    for call in sorted(found.started, key=lambda call: not call.is_awaited)[:shown]:
+        notes = [", revoked by the workflow" * call.is_revoked, ", which the task waits for" * call.is_awaited]
+        yield f"  {call.label} (id {call.call_id}) since {moment(call.began)}{''.join(notes)}"
+    if len(found.started) > shown:
+        yield f"  and {len(found.started) - shown:,} more; --json shows all"
 
 
 def _document(found: Explanation) -> Mapping[str, Any]:

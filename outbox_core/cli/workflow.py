@@ -55,7 +55,8 @@ def _turn_node(turn: Sequence[Node]) -> Node:
 def _node_lines(node: Node, asked_id: str) -> list[str]:
     indent = "  " * min(node.depth, _MAX_DEPTH)
     margin = " " * _STATE_WIDTH + indent + "  "
-    name = _one_line(f"{node.step} (step.call)" if node.step else node.name) or "(unknown)"
+    method = "step.start" if node.is_started_call else "step.call"
+    name = _one_line(f"{node.step} ({method})" if node.step else node.name) or "(unknown)"
     if node.step and node.turn:
         name = f"turn {node.turn}: {name}"
     if node.undo_of:

@@ -27,9 +27,11 @@ from outbox_core.operations.explain.history import wait_text
 from outbox_core.operations.limits.api import longer_hold, parse_values
 from outbox_core.operations.pausing import longer_pause
 from outbox_core.operations.tasks.changes import TaskAction, states_for
+from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
+from outbox_core.operations.tasks.workflow.calls import label_of
 from outbox_core.subscriptions.bots import registry
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.states import TaskState
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.flower.jobs import ActionRun
+    from outbox_core.operations.tasks.detail import TaskDetail
     from outbox_core.operations.tasks.errors import ErrorGroups
 
 
@@ -123,11 +126,18 @@ class ActionPage(FormPage):
             "about": about,
             "preview": preview,
             "errors": errors,
-            "steps": detail.explanation.steps if detail and verb == "retry" else (),
+            "steps": self._restart_labels(detail) if detail and verb == "retry" else (),
             "named": self._despite().get("despite", ()),
             "rate": DEFAULT_RATE,
             "refresh": int(action.preview is not None and preview is None),
         }
+
+    def _restart_labels(self, detail: TaskDetail) -> list[str]:
+        """Return the steps from which a task can be retried: its started calls, and the finished steps."""
+        rows = rows_by_id(self.outbox.store, [detail.task.effect_id])
+        failed = [label_of(step) for row in rows for step in row.set_aside_steps if step.started_id]
+        started = [call.label for call in detail.explanation.started]
+        return list(dict.fromkeys([*failed, *started, *(step.label for step in detail.explanation.steps)]))
 
     def _about_limit(self) -> dict[str, object]:
         limit = self.outbox.limit(self.given("name"), **limit_part(self))

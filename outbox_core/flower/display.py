@@ -37,7 +37,7 @@ _COLORS = {
     **dict.fromkeys(("active", "succeeded", "answered"), "success"),
     **dict.fromkeys(("overdue", "failing", "broken", "failed", "refused"), "danger"),
     **dict.fromkeys(("paused", "retrying", "held", CHANGED, CONTINUED, "caught", "skipped", "not required"), "warning"),
-    "running": "info",
+    **dict.fromkeys(("running", "in progress"), "info"),
 }
 
 

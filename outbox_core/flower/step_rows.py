@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.engine.model.states import FAIL, RECLAIM, REPLAY, RETRY, RETRY_TASK, SUSPEND
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import StepKind
-from outbox_core.operations.explain.steps import describe_steps
+from outbox_core.operations.explain.steps import REVOKED, describe_started, describe_steps, describe_wait, sources_text
 from outbox_core.operations.tasks.workflow.calls import label_of
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import HistoryEntry, StepEntry
-    from outbox_core.operations.explain.model import StepSummary
+    from outbox_core.operations.explain.model import StartedCall, StepSummary, WaitSummary
     from outbox_core.operations.explain.steps import EarlierSteps
     from outbox_core.operations.tasks.model import StoredTask
 
@@ -53,18 +53,25 @@ class Step:
     error: str = ""
     chord_id: str = ""
     retries: Sequence[Retry] = ()
+    is_beside: bool = False
+    """Whether it is a started call, beside which the task goes on. It is False while a `get` waits for it."""
 
 
 def steps_of(task: StoredTask, effect: StoredEffect, now: datetime, earlier: EarlierSteps) -> list[Step]:
     """Return the steps after the `earlier` ones as they were stored. The step that has raised its error comes last."""
     finished = deque(describe_steps(effect, now, earlier))
     off_path = _off_path(effect)
+    stored = effect.steps
+    started = {call.label: call for call in describe_started(effect)}
+    wait = describe_wait(effect)
     steps = []
     for position, entry in earlier.later_steps(effect).items():
         if finished and finished[0].label == label_of(entry):
             step = _finished(entry, finished.popleft())
+        elif entry.is_in_progress and (call := started.get(label_of(entry))):
+            step = _in_progress(entry, call, wait)
         else:
-            step = _open(entry, task)
+            step = _open(entry, task, stored)
         steps.append(replace(step, state=off_path.get(position, step.state)))
     labels = {step.label for step in steps}
     steps += [_set_aside(entry) for entry in effect.set_aside_steps if label_of(entry) not in labels]
@@ -96,6 +103,8 @@ def _with_retries(steps: list[Step], retries: Sequence[Retry]) -> list[Step]:
     for retry in retries:
         began = retry.began
         for index, step in enumerate(steps):
+            if step.is_beside:
+                continue
             if step.ended is None or step.ended >= retry.ended:
                 steps[index] = replace(step, retries=(*step.retries, retry._replace(began=began)))
                 break
@@ -107,21 +116,39 @@ def _finished(entry: StepEntry, summary: StepSummary) -> Step:
     state = "succeeded"
     if summary.error_class:
         state = "caught" if summary.caught else "failed"
+    is_revoked = summary.note == REVOKED and summary.error_class == "TaskRevokedError"
     return Step(
         label=summary.label,
-        state=state,
+        state="cancelled" if is_revoked else state,
         kind=summary.kind,
         began=entry.began,
         ended=summary.at,
         value=summary.value,
         note=summary.note,
-        error=f"{summary.error_class}: {summary.error}" if summary.error_class else "",
+        error=f"{summary.error_class}: {summary.error}" if summary.error_class and not is_revoked else "",
         chord_id=entry.chord_id,
+        is_beside=summary.is_started,
     )
 
 
-def _open(entry: StepEntry, task: StoredTask) -> Step:
-    names = () if task.finished_at else entry.signal_names
+def _in_progress(entry: StepEntry, call: StartedCall, wait: WaitSummary | None) -> Step:
+    is_the_wait = call.is_awaited and wait is not None and wait.kind == StepKind.CALL
+    note = "the workflow waits for it" if call.is_awaited else ""
+    return Step(
+        label=call.label,
+        state="suspended" if is_the_wait else "in progress",
+        kind=one_line(entry.kind),
+        began=call.began,
+        note=REVOKED if call.is_revoked else note,
+        chord_id=entry.chord_id,
+        is_beside=not is_the_wait,
+    )
+
+
+def _open(entry: StepEntry, task: StoredTask, stored: Mapping[str, StepEntry]) -> Step:
+    names = [one_line(name) for name in entry.signal_names]
+    calls = [label_of(stored[position]) for position in entry.awaited if position in stored]
+    sources = sources_text(names, calls) if calls else " or ".join(map(repr, names))
     return Step(
         label=label_of(entry),
         state="not finished" if task.finished_at else "suspended",
@@ -129,7 +156,8 @@ def _open(entry: StepEntry, task: StoredTask) -> Step:
         began=entry.began or entry.at,
         ended=task.finished_at,
         until=None if entry.kind == StepKind.CALL else entry.until,
-        note=f"waits for {' or '.join(repr(one_line(name)) for name in names)}" if names else "",
+        note=f"waits for {sources}" if sources and not task.finished_at else "",
+        is_beside=bool(entry.started_id),
         chord_id=entry.chord_id,
     )
 
@@ -184,4 +212,4 @@ def _failed_step_start(steps: Sequence[Step], effect: StoredEffect) -> datetime 
     starts = [effect.claimed_at]
     if effect.error_class == "StepTimeoutError":
         starts = [entry.at for entry in effect.history if entry.edge == SUSPEND.name]
-    return max(filter(None, (*starts, *(step.ended for step in steps))), default=None)
+    return max(filter(None, (*starts, *(step.ended for step in steps if not step.is_beside))), default=None)

@@ -63,9 +63,11 @@ class Timeline:
         end = step.ended or self.start + self.length
         if step.state in {"running", "retrying"}:
             kind = step.state
+        elif step.state == "in progress":
+            kind = "running"
         elif step.state == "failed" or step.error:
             kind = "failed"
-        elif step.state in {"suspended", "not finished"} or step.kind in {"sleep", "wait_for", "receive"}:
+        elif step.state in {"suspended", "not finished", "cancelled"} or step.kind in {"sleep", "wait_for", "receive"}:
             kind = "suspended"
         else:
             kind = "succeeded"

@@ -94,6 +94,8 @@ def current_counts(rows: Sequence[Row], asked_id: str, *, is_whole: bool) -> Cou
 def _has_open_members(row: Row, counts: Mapping[str, int]) -> bool:
     if row.kind == "folded" or (row.step and row.step.state in {"succeeded", "caught", "not finished"}):
         return False
+    if row.step and row.step.is_beside:
+        return False
     return sum(counts.values()) > max(1, counts.get(TaskState.SUCCEEDED, 0))
 
 
@@ -115,7 +117,7 @@ def _steps_in(part: Step | Turn) -> Sequence[Step]:
 
 
 def _is_open(part: Step | Turn) -> bool:
-    return not part.is_settled if isinstance(part, Turn) else part.state in _OPEN
+    return not part.is_settled if isinstance(part, Turn) else part.state in {*_OPEN, "in progress"}
 
 
 def _start(part: Step | Turn) -> datetime:

@@ -19,6 +19,7 @@ _BY_URGENCY = (
     "held",
     "running",
     "suspended",
+    "in progress",
     "not finished",
     "skipped",
     "not required",

@@ -64,7 +64,7 @@ class RetryReview:
     @property
     def names(self) -> set[str]:
         """The names that `despite` may have."""
-        finished = {step.name for task in self._tasks for step in task.steps.values() if step.value}
+        finished = {step.name for task in self._tasks for step in task.steps.values() if step.has_worked}
         listed = {name for task in self._tasks for name in done_after_error(task).steps}
         return set(map(_as_shown, finished | listed))
 

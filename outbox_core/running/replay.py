@@ -15,6 +15,7 @@ from outbox_core.engine.run.event_loop import current_body
 from outbox_core.engine.run.replaying import end_replay
 from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.workflows.paths import WITHOUT_STEPS
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import BotOverstayedError, StrictModeError
 from outbox_core.running.attempt import Attempt
 from outbox_core.tasks.current import current_attempt, running_attempts
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from outbox_core.common.check_catalogue import Check
-    from outbox_core.engine.workflows.steps import StepKey, StepKind, StoredStep
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.running.handler import Handler
     from outbox_core.running.worker_state import WorkerState
     from outbox_core.tasks.claimed import ClaimedTask
@@ -99,6 +100,9 @@ class _ReplayedSteps(StepLog):
         return step
 
     def _begin(self, key: StepKey, kind: StepKind, arguments: Arguments) -> StoredStep:
+        failed = self.table.set_aside.get(key)
+        if kind is StepKind.BEGIN and failed and failed.started_id:  # A worker would start it again, and go on.
+            self.table.note_stored(failed)
         step = super()._begin(key, kind, arguments)
         self._only_sends = self.sent.only_sends(key)
         self._stop_at_end()

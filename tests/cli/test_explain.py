@@ -174,7 +174,7 @@ def test_documents_keep_their_shape(opened: Outbox) -> None:
     opened.tenant("t").effects.claim_due(9, worker="w", lease=Limits().effect_lease)
     effect = document("run", "t|e1|every")
     of_a_task = {"steps", "signals", "wait", "status", "reasons", "skipped_wait", "patches"}
-    of_a_task |= {"earlier_steps", "questions"}
+    of_a_task |= {"earlier_steps", "questions", "unread_signals", "started"}
     assert set(effect) == {
         "verdict",
         "tenant_id",

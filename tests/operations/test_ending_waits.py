@@ -95,7 +95,7 @@ def test_a_wait_with_close_closes_the_inbox(timed):
     timed.work()
     with pytest.raises(CallEndedError):
         timed.app.outbox.signal(result.id, "go")
-    assert timed.app.outbox.task(result.id).explanation.steps[0].note == "no signal, so it closed the inbox"
+    assert timed.app.outbox.task(result.id).explanation.steps[0].note == "timed out, so it closed the inbox"
 
 
 def test_a_wait_that_began_after_the_count_is_left_alone(timed, kit):

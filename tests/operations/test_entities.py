@@ -73,7 +73,7 @@ def test_received_signals_replies_and_starts_are_shown_without_secrets(timed, cl
         ("next", "signal 'add'", '{"sku": 7, "token": "***"}'),
         ("reply to first", "", '{"total": 3, "password": "***"}'),
         ("reply to other", "refused", '"sold out"'),
-        ("look", "no signal", ""),
+        ("look", "timed out", ""),
         ("mail", "started", '"mail-1"'),
     ]
     assert detail.status.endswith("; 1 signal is unread")

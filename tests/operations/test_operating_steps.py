@@ -96,7 +96,7 @@ def test_explain_shows_steps_signals_and_the_wait(flows, cli):
     assert "finished steps (4):" in text
     assert 'not used yet, with their values (1):\n  other (id spare): {"n": "left-17", "token": "***"}\n' in text
     document = explained(cli, result, "--json")
-    rest = {"signal_names": [MARKUP], "held_at": "", "next_try": None}
+    rest = {"signal_names": [MARKUP], "calls": [], "held_at": "", "next_try": None}
     assert document["wait"] == {"kind": "wait_for", "name": MARKUP, "until": None, "children": [], **rest}
     assert HUSH not in text + json.dumps(document)
 

@@ -19,6 +19,7 @@ from outbox_core.common.payload import (
     stored_text,
     stored_time,
 )
+from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import PageRange
 
 if TYPE_CHECKING:
@@ -190,6 +191,37 @@ class StepEntry:
     def has_result(self) -> bool:
         """Whether it has ended with a value, an error or a signal."""
         return bool(self.document.keys() & {"value", "error", "signal"})
+
+    @property
+    def has_worked(self) -> bool:
+        """Whether it has a value, or has started a call."""
+        return bool(self.value or self.started_id)
+
+    started_id = stored_field(stored_text, "started_id")
+    """The `Call.id` of a call from `step.start`."""
+
+    @property
+    def is_in_progress(self) -> bool:
+        """Whether it is a started call without a result. Its task need not be waiting for it."""
+        return bool(self.started_id) and not self.has_result
+
+    position = stored_field(stored_count, "position")
+    """For a started call that was set aside, the position to which it returns."""
+
+    @property
+    def awaited(self) -> list[str]:
+        """The keys in `StoredEffect.steps` of the started calls that a `receive` waits for."""
+        positions = self.document.get("awaited")
+        return list(map(str, positions)) if isinstance(positions, list) else []
+
+    @property
+    def chosen(self) -> str:
+        """The label of the started call that has ended a `receive`."""
+        match self.document.get("chosen"):
+            case [str(name), int(number)]:
+                return step_label(name, number)
+            case _:
+                return ""
 
     children = stored_field(stored_id_list, "children")
     """The ids of the tasks that `step.call` has started. They are removed when all have succeeded."""

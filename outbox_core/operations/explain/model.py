@@ -256,7 +256,8 @@ class StepSummary:
     `value` is redacted JSON, which may be cut. It is "" if the step has none, if it is not stored as JSON, or if the
     call has `argsrepr` or `kwargsrepr`. A step whose start was not stored has no `duration`.
     A step `is_unreached` if a run need not meet it again. `note` says what the value of a
-    `receive`, a reply or a start is, such as "signal 'add'".
+    `receive`, a reply or a start is, such as "signal 'add'". For a call that `is_started`, which is one from
+    `step.start`, it says what the task has done about its failure.
     """
 
     label: str
@@ -269,13 +270,27 @@ class StepSummary:
     duration: timedelta | None = None
     is_unreached: bool = False
     note: str = ""
+    is_started: bool = False
 
     @property
     def failure(self) -> str:
         """The failure as one line, or "" if there is none."""
         if not self.error_class:
             return ""
+        if self.is_started and not self.caught:
+            return "; ".join(filter(None, (self.note, f"it ended with {self.error_class}: {self.error}")))
         return f"{'caught' if self.caught else 'raised'} {self.error_class}: {self.error}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartedCall:
+    """A call from `step.start` that has not ended. It `is_awaited` if the task is suspended in a wait for it."""
+
+    label: str
+    call_id: str
+    began: datetime | None
+    is_awaited: bool
+    is_revoked: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -299,7 +314,7 @@ class QuestionSummary(SignalSummary):
 class WaitSummary:
     """The step in which a task is suspended. `kind` is sleep, wait_for, receive or call.
 
-    `children` are a call's tasks, and `signal_names` the signals that would end the wait.
+    `children` are a call's tasks. `signal_names` and `calls`, the labels of started calls, are what would end the wait.
     `until` is when the task resumes at the latest, or None if the wait has no timeout.
     If a run has left its path, `held_at` is the place that it reached, and `next_try` is when the task runs again.
     """
@@ -309,6 +324,7 @@ class WaitSummary:
     until: datetime | None
     children: tuple[str, ...] = ()
     signal_names: tuple[str, ...] = ()
+    calls: tuple[str, ...] = ()
     held_at: str = ""
     next_try: datetime | None = None
 
@@ -323,7 +339,8 @@ class EffectExplanation:
 
     `unread_signals` counts all unread signals, and `signals` has the oldest of them.
 
-    In a `TaskDetail`, `steps` has only the last 2,000, and `earlier_steps` counts the others.
+    In a `TaskDetail`, `steps` has only the last 2,000, and `earlier_steps` counts the others. `started` has the calls
+    from `step.start` that are in progress.
     """
 
     tenant_id: str
@@ -337,6 +354,7 @@ class EffectExplanation:
     asked: tuple[OperatorAction, ...] = ()
     steps: tuple[StepSummary, ...] = ()
     earlier_steps: int = 0
+    started: tuple[StartedCall, ...] = ()
     signals: tuple[SignalSummary, ...] = ()
     unread_signals: int = 0
     questions: tuple[QuestionSummary, ...] = ()

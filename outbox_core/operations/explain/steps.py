@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.redaction import redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.signal_lines import line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import StepKind
-from outbox_core.operations.explain.model import QuestionSummary, SignalSummary, StepSummary, WaitSummary
+from outbox_core.operations.explain.model import QuestionSummary, SignalSummary, StartedCall, StepSummary, WaitSummary
 from outbox_core.tasks.display import hidden_in_task, hides_arguments, one_line, read_error
 
 if TYPE_CHECKING:
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Tenant
     from outbox_core.engine.workflows.steps import Signal
 
+REVOKED = "revoked by the workflow"
+
+_NAMED_CALLS = 3
 _SHOWN_REPLIES = 20
 _SHOWN_WAITING = 20
 _REDACTED_CHARS = 1_000_000
@@ -60,6 +64,7 @@ def describe_steps(
     until = task.done_at or now
     finished = []
     unreached = task.unreached_steps
+    revoked = task.revoked_calls
     later_chars = sum(len(step.value) for step in steps.values())
     for position, step in steps.items():
         later_chars -= len(step.value)
@@ -75,6 +80,11 @@ def describe_steps(
             continue
         began = step.began
         error_class, error = read_error(step.error, secrets) if step.has_error else ("", "")
+        note = _note(step, signals)
+        if step.started_id and step.has_error and (step.name, step.number) in revoked:
+            note = REVOKED
+        elif step.started_id and step.has_error and not step.caught and task.state != State.DONE:
+            note = "not raised in the workflow yet"
         summary = StepSummary(
             label=_label(step),
             kind=one_line(step.kind),
@@ -85,16 +95,21 @@ def describe_steps(
             caught=step.caught,
             duration=max(at - began, timedelta(0)) if at and began else None,
             is_unreached=position in unreached,
-            note=_note(step, signals),
+            note=note,
+            is_started=bool(step.started_id),
         )
         finished.append(summary)
     return tuple(finished)
 
 
 def positions_from(task: StoredEffect, label: str) -> tuple[int, ...]:
-    """Return the positions of the step with this label and of those that were stored after it, or none."""
-    later = dropwhile(lambda item: _label(item[1]) != label, task.steps.items())
-    return tuple(int(position) for position, _step in later if position.isdecimal())
+    """Return the positions of the step with this label and of those that were stored after it, or none.
+
+    A started call that was set aside has kept its position.
+    """
+    steps = {step.position: step for step in task.still_set_aside if step.started_id}
+    steps |= {int(position): step for position, step in task.steps.items() if position.isdecimal()}
+    return tuple(dropwhile(lambda position: _label(steps[position]) != label, sorted(steps)))
 
 
 def _label(step: StepEntry) -> str:
@@ -169,6 +184,51 @@ def waiting_step(task: StoredEffect) -> tuple[str, StepEntry] | None:
     return None
 
 
+def awaited_calls(task: StoredEffect) -> dict[str, StepEntry]:
+    """Return the calls that would end the wait in which a task's last run has ended, by position."""
+    found = waiting_step(task) if task.waits_for and task.is_unfinished else None
+    if found is None:
+        return {}
+    position, step = found
+    if step.kind == StepKind.CALL:
+        return {position: step}
+    steps = task.steps
+    return {at: steps[at] for at in step.awaited if at in steps}
+
+
+def describe_started(task: StoredEffect) -> tuple[StartedCall, ...]:
+    """Return the started calls that are in progress. They go on if the task has failed, unless it is undone."""
+    calls = {at: step for at, step in task.steps.items() if step.is_in_progress}
+    if not calls or task.state == State.DONE or task.undone_by:
+        return ()
+    awaited = awaited_calls(task)
+    revoked = task.revoked_calls
+    return tuple(
+        StartedCall(
+            label=_label(step),
+            call_id=one_line(step.started_id),
+            began=step.began,
+            is_awaited=position in awaited,
+            is_revoked=(step.name, step.number) in revoked,
+        )
+        for position, step in calls.items()
+    )
+
+
+def started_labels(task: StoredEffect) -> tuple[str, ...]:
+    """Return the labels of the started calls that a task waits for."""
+    return tuple(_label(call) for call in awaited_calls(task).values() if call.started_id)
+
+
+def sources_text(signal_names: Sequence[str], calls: Sequence[str]) -> str:
+    """Name what would end a wait, as in "the signal 'cancel' or the call 'render'"."""
+    named = [*map(repr, calls[:_NAMED_CALLS])]
+    if len(calls) > _NAMED_CALLS:
+        named.append(f"one of {len(calls) - _NAMED_CALLS:,} more")
+    parts = {"signal": [*map(repr, signal_names)], "call": named}
+    return " or ".join(f"the {noun} {' or '.join(names)}" for noun, names in parts.items() if names) or "a signal"
+
+
 def describe_wait(task: StoredEffect) -> WaitSummary | None:
     """Return what a suspended task waits for, or None for any other effect."""
     if not task.is_suspended:
@@ -176,12 +236,14 @@ def describe_wait(task: StoredEffect) -> WaitSummary | None:
     kind, _, name = task.waits_for.partition(":")
     _position, step = waiting_step(task) or ("", None)
     names = step.signal_names if step else []
+    calls = awaited_calls(task).values() if kind == StepKind.CALL else ()
     wait = WaitSummary(
         signal_names=tuple(map(one_line, [name] if kind == StepKind.WAIT_FOR else names)),
         kind=one_line(kind),
         name=one_line(name),
         until=None if task.waits_forever else task.not_before,
-        children=tuple(one_line(child) for call in task.waiting_calls for child in call.children),
+        children=tuple(one_line(child) for call in calls if not call.has_result for child in call.children),
+        calls=started_labels(task),
     )
     if task.open_wait and task.open_wait.held_at:
         timeout = step.until if step else None
@@ -206,7 +268,8 @@ def _step_value(step: StepEntry, name: str, signals: Mapping[str, SignalEntry], 
 
 def _note(step: StepEntry, signals: Mapping[str, SignalEntry]) -> str:
     if step.kind == StepKind.RECEIVE and step.value:
-        return "no signal, so it closed the inbox" if step.closes else "no signal"
+        timeout = "timed out, so it closed the inbox" if step.closes else "timed out"
+        return f"call {one_line(step.chosen)!r}" if step.chosen else timeout
     if step.kind == StepKind.RECEIVE and (signal := signals.get(step.signal_position or "")):
         return f"signal {one_line(signal.name)!r}"
     if step.kind == StepKind.REPLY and read_message(step.value).get("is_error"):

@@ -190,6 +190,9 @@ def _step_reason(effect: StoredEffect) -> str:
         StepKind.RECEIVE: f"{_other_signals(effect)}; send such a signal to continue it",
         StepKind.CALL: "; it continues when they have finished",
     }
+    if wait.kind == StepKind.RECEIVE and wait.calls:
+        others = _other_signals(effect) if wait.signal_names else ""
+        return f"it is {wait_text(wait)}{others}"
     return f"it is {wait_text(wait)}{remedies.get(wait.kind, '')}"
 
 

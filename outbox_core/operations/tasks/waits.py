@@ -21,6 +21,7 @@ from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import waiting_step
 from outbox_core.operations.replay import with_retries
+from outbox_core.operations.started_calls import acceptance_warnings
 from outbox_core.operations.tasks.changes import run_now
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 from outbox_core.tasks.states import task_state
@@ -67,6 +68,9 @@ class WaitEnder:
         if step.kind == StepKind.CALL:
             return "it waits for the tasks that it has called; let them finish, or cancel them"
         if step.kind == StepKind.RECEIVE and step.until is None:
+            if step.awaited:
+                remedy = "send a signal, or cancel a call" if step.signal_names else "let a call end, or cancel it"
+                return f"its `receive` has no timeout, so its code expects what it waits for; {remedy}"
             return "its `receive` has no timeout, so its code expects a signal; send one"
         if task.is_revoked:
             return "it has been cancelled, so it will not continue"
@@ -127,7 +131,8 @@ class Accepter:
         for row in rows:
             self._missed.pop(row.effect_id, None)
         self._missed |= missed
-        return SettleReport(settled=len(changed), taken=len(rows) - len(changed) - len(missed))
+        warnings = acceptance_warnings(row for row in wanted if row.effect_id in changed)
+        return SettleReport(settled=len(changed), taken=len(rows) - len(changed) - len(missed), warnings=warnings)
 
     def _is_in_selected_wait(self, row: StoredEffect) -> bool:
         return row.is_unfinished and self._missed.get(row.effect_id, _wait_of(row)) == _wait_of(row)

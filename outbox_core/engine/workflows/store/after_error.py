@@ -37,7 +37,7 @@ def done_after_error(task: StoredEffect, forgotten: Collection[int] = ()) -> Don
 
 def _inferred(task: StoredEffect) -> DoneAfter:
     steps = list(task.steps.values())
-    handlers = [step for step in (*_marked_handlers(task, steps), *_last_handlers(steps)) if step.value]
+    handlers = [step for step in (*_marked_handlers(task, steps), *_last_handlers(steps)) if step.has_worked]
     blocking = [step for step in handlers if step.blocks_retry]
     names = dict.fromkeys(step.name for step in blocking or handlers)
     return DoneAfter(tuple(names), refuses_retry=bool(blocking))
@@ -60,7 +60,9 @@ def _last_handlers(steps: Sequence[StepEntry]) -> Sequence[StepEntry]:
     It does enter the handler of a step whose failure is still stored.
     """
     start = len(steps) - len(list(takewhile(lambda step: step.in_handler, reversed(steps))))
-    return () if start and steps[start - 1].has_error else steps[start:]
+    earlier = steps[start - 1] if start else None
+    is_raised_again = earlier is not None and earlier.has_error and (earlier.caught or not earlier.started_id)
+    return () if is_raised_again else steps[start:]
 
 
 def failed_calls(store: Tenant, caller: StoredEffect) -> Iterator[StoredEffect]:
@@ -75,8 +77,7 @@ def failed_calls(store: Tenant, caller: StoredEffect) -> Iterator[StoredEffect]:
 
 
 def _restarted_by(task: StoredEffect) -> set[str]:
-    stored = {(step.name, step.number) for step in task.steps.values()}
-    calls = [step for step in task.set_aside_steps if (step.name, step.number) not in stored]
+    calls = task.still_set_aside
     if task.state == State.DONE:
         calls += task.waiting_calls
     return {*task.replaced_by, *(task_id for call in calls for task_id in call.children)}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.chord_writes import ChordReopened
 from outbox_core.engine.workflows.chords import check_call
+from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import DefinitiveError
 
 if TYPE_CHECKING:
@@ -97,10 +98,16 @@ class Rerun:
             self.restart(chord_id, replacements, queue, cause)
 
     def _restart_calls(self, task: StoredEffect, queue: StoredQueue, cause: TransitionValues) -> None:
-        """Restart the calls that a stopped task was waiting for, because they were revoked with it."""
-        for call in task.waiting_calls:
+        """Restart the unfinished calls of a stopped task, because they were revoked with it.
+
+        A call that the task itself had revoked only ends again, because a stopped task takes no failure.
+        """
+        calls = task.waiting_calls
+        has_started = any(call.started_id for call in calls)
+        revoked = with_paged_steps(self._store, task).revoked_calls if has_started else ()
+        for call in calls:
             if call.chord_id and self._head(call.chord_id):
-                self.restart(call.chord_id, call.children, queue, cause)
+                self.restart(call.chord_id, () if (call.name, call.number) in revoked else call.children, queue, cause)
 
     def _reports_to(self, members: Iterable[ChordMember], chord_id: str) -> bool:
         """Return whether one of a task's `members` belongs to the chord, directly or through nested chords.

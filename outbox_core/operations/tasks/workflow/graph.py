@@ -73,8 +73,14 @@ class Item:
     step: str = ""
     """The label of the `step.call` that has started a chord."""
 
-    has_answered: bool = False
-    """Whether that step has its value, so that nothing waits for the chord's failed tasks."""
+    is_started_call: bool = False
+    """Whether that step is from `step.start`."""
+
+    is_awaited: bool = True
+    """False if that step has its value, or is a started call that its task neither waits for nor has failed with."""
+
+    waits_for: str = ""
+    """The wait of that step's task in words, if the task is suspended."""
 
     call_number: int = 0
     """The place of that step among its task's calls, from 1."""

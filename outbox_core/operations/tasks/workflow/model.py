@@ -50,7 +50,8 @@ class Node:
     The chord of a `step.call` has that step's label as its `name` and its `step`. It is named "step.call" if the step
     is no longer stored. `counts` has the number of a group's members in each state or, for a task, that of the tasks
     which it has called without waiting for them. If it `is_folded`, the view has only a few of them.
-    If the step is in a loop, `turn` counts the passes through it from 1.
+    If the step is in a loop, `turn` counts the passes through it from 1. The same holds for a chord from `step.start`,
+    which `is_started_call`. Nothing in that is stuck unless its caller waits for it, or has raised its error.
 
     A task's undos follow its calls, in the order in which they run. `undo_of` is the step that each undoes.
     Its links come after those, and its error links last. Their `role` is "link" or "error link".
@@ -77,6 +78,7 @@ class Node:
     role: str = ""
     turn: int = 0
     is_missing: bool = False
+    is_started_call: bool = False
 
     @property
     def on_time(self) -> bool:

@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.engine.workflows.steps import StepKind, wait_target
 from outbox_core.operations.tasks.workflow.graph import ERROR_LINK
 from outbox_core.operations.tasks.workflow.model import (
     BY_URGENCY,
@@ -197,6 +198,9 @@ class _Outline:
         return is_in_canvas or item.name.startswith("outbox.")
 
     def _has_unfinished_call(self, item: Item) -> bool:
+        task = self._records.tasks.get(item.id)
+        if task and not task.waits_for.startswith(wait_target(StepKind.CALL, "")):  # Its calls are started ones.
+            return False
         calls = [one for one in self._called.get(item, ()) if one.kind == "chord"]
         return any(call.state not in (_SUCCEEDED, *_ENDED_BADLY) for call in calls)
 

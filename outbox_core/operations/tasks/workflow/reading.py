@@ -46,6 +46,7 @@ _DETAIL = (
     "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at", "error_step", "open_wait",
     "claims", "history", "stopped", DEADLINE_AT,
 )  # fmt: skip
+_CALLER = ("_id", "event_id", "steps", "set_aside", "state", "waits_for", "open_wait", "claims")
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
 
@@ -142,7 +143,7 @@ class Records:
         self._with_steps.update(unread)
         for start in range(0, len(unread), _CALLERS_AT_ONCE):
             some = unread[start : start + _CALLERS_AT_ONCE]
-            for task in self._reads.tasks(self.tenant_id, some, ("_id", "event_id", "steps", "set_aside")):
+            for task in self._reads.tasks(self.tenant_id, some, _CALLER):
                 yield with_all_calls(self._store, task)
 
     def _add_tasks(self, tasks: Iterable[StoredEffect]) -> None:

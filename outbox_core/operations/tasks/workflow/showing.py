@@ -6,6 +6,7 @@ place of the calls of `outbox.undo`.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -103,7 +104,12 @@ def _read(items: list[Item], records: Records, now: datetime, default_queue: str
     name_calls(items, records)
     stored = sorted((item for item in items if item.stored), key=lambda item: not item.stuck)
     records.read_details(item.id for item in stored)
-    return {item: stored_task(records.tasks[item.id], now, default_queue=default_queue) for item in stored}
+    tasks = {item: stored_task(records.tasks[item.id], now, default_queue=default_queue) for item in stored}
+    waits = {item.parent: item.waits_for for item in items if item.waits_for}  # The details have no steps.
+    return {
+        item: replace(task, waits_for=waits[item.id]) if task.waits_for and item.id in waits else task
+        for item, task in tasks.items()
+    }
 
 
 def _link(items: list[Item], chosen: set[Item]) -> dict[Item, _Links]:
@@ -130,21 +136,13 @@ def _link(items: list[Item], chosen: set[Item]) -> dict[Item, _Links]:
     return shown
 
 
-def _is_answered(item: Item) -> bool:
-    """Return whether an item is part of a call that has returned, as `propagate=False` does after a failure."""
-    above: Item | None = item
-    while above and not above.has_answered:
-        above = above.above
-    return above is not None
-
-
 def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask | None) -> Node:
     parent = earlier[links.above] if links.above else None
     name = item.step or one_line(_MAPS.get(item.name, item.name))
     if not name and item.kind != "task":
         name = item.kind
     has_ended_for_good = item.state == TaskState.CANCELLED or (task is not None and task.undone)
-    is_stuck = item.stuck and not has_ended_for_good and not _is_answered(item)
+    is_stuck = item.stuck and not has_ended_for_good and all(one.is_awaited for one in _upwards_from(item))
     is_failed_undo = bool(item.undo_of) and item.state == TaskState.FAILED
     return Node(
         id=item.alias or item.id,
@@ -160,6 +158,7 @@ def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask
         parent=parent.id if parent else "",
         has_id=item.has_id,
         step=item.step,
+        is_started_call=item.is_started_call,
         counts=item.counts,
         is_folded=item.is_folded,
         undo_of=item.undo_of,
