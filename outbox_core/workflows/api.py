@@ -23,7 +23,7 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.run.branches import Branches, current_branches
 from outbox_core.engine.run.event_loop import function_threads, run_coroutine, write_threads
 from outbox_core.engine.workflows.finality import FINALITY, Finality
-from outbox_core.engine.workflows.paths import step_label
+from outbox_core.engine.workflows.paths import revoking_step, step_label
 from outbox_core.engine.workflows.steps import StepKind, StoredStep, require_name
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.batched import running_batch
@@ -56,8 +56,6 @@ if TYPE_CHECKING:
     Awaited = Coroutine[Any, Any, Any]
 
 _MAX_PROGRESS_BYTES = 16 * 1024
-_MAX_REVOKED_CHARS = 180
-"""How much of a call's name fits into the name of the step that revokes it."""
 
 
 class StepsWithOptions(NamedTuple):
@@ -211,8 +209,7 @@ class _Steps:
 
     def _revoke(self, key: StepKey, *, terminate: bool) -> Any:
         self._collect(key, "revoke", terminate=terminate)
-        name = f"revoke:{step_label(key[0][:_MAX_REVOKED_CHARS], key[1])}"
-        return self.run(name, lambda: calling.revoke(self._log, key, terminate=terminate))
+        return self.run(revoking_step(*key), lambda: calling.revoke(self._log, key, terminate=terminate))
 
     def _sources(
         self, step_name: str, given: object, timeout: object, *, close: bool

@@ -205,14 +205,15 @@ def _record_outcomes(log: StepLog, step: StoredStep) -> StoredStep:
     """Replace a call's error by each task's result or error."""
     run, writer = log.run, log.writer
     chord = writer.patiently(partial(run.store.effects.chord, step.chord_id))
-    if chord is None:
+    if chord is None and not (step.started_id and step.group_size is None):
         raise InvalidInputError(f"step {step.label!r}: the results of its tasks have expired; retry with --from-start")
-    if not chord.parts.keys() >= set(task_ids(chord.shape)):  # An operator has retried one of them meanwhile.
+    if chord and not chord.parts.keys() >= set(task_ids(chord.shape)):  # An operator has retried one meanwhile.
         log.gate.stop(Postponed(_RETRIED_MEMBER_CHECK, f"a task of step {step.label!r} is being retried"))
     encode = partial(encode_outcomes, log.task.app, log.task.serializer, step, chord, run.effect.tenant_id)
     value, chunks = writer.patiently(encode)
     # It keeps the ids of the tasks that may have failed, because those are undone with their caller.
-    children = tuple(one for one in step.children if one not in chord.parts or not chord.parts[one].succeeded)
+    parts = chord.parts if chord else {}
+    children = tuple(one for one in step.children if one not in parts or not parts[one].succeeded)
     ended = replace(step.with_call_value(value), error="", children=children)
     writer.require_room(ended, freed=step.size)
     if chunks:

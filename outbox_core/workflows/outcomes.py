@@ -21,8 +21,13 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import StoredStep
 
 
-def encode_outcomes(app: Any, serializer: str, step: StoredStep, chord: Chord, tenant_id: str) -> Encoded:
-    """Encode the results and errors of a call whose tasks have all ended. Raises InvalidInputError."""
+def encode_outcomes(app: Any, serializer: str, step: StoredStep, chord: Chord | None, tenant_id: str) -> Encoded:
+    """Encode the results and errors of a call whose tasks have all ended. Raises InvalidInputError.
+
+    A call without a group needs no `chord`, which may have expired or been erased long before the call's `get`.
+    """
+    if chord is None:
+        return encode_call_result(app, serializer, step, None, tenant_id, errors=[[[0], step.error]])
     is_group = is_group_call(app, chord)
     results = results_of(app, chord)
     shape = [chord.shape] if is_group else chord.shape[:1]

@@ -22,6 +22,7 @@ from outbox_core.engine.model.outcomes import Postponed
 from outbox_core.engine.run.branches import current_branches
 from outbox_core.engine.workflows.finality import Finality, finality_of
 from outbox_core.engine.workflows.pages import ranges_without
+from outbox_core.engine.workflows.paths import revoking_step
 from outbox_core.engine.workflows.steps import FailedSteps
 from outbox_core.errors import RetryLater, StepTimeoutError, StrictModeError
 from outbox_core.workflows.call_retries import is_stopped_for_good
@@ -258,6 +259,8 @@ class Retries:
         failed = [step for step in failed if not self._keeps_error(step, ending)]
         if self._handled.done_after(ending):  # Those steps rest on what `get(propagate=False)` has returned.
             failed = [step for step in failed if table.steps[step.key].error]
+        # No retry may run a call that the task has withdrawn.
+        failed = [step for step in failed if not (step.started_id and (revoking_step(*step.key), 1) in table.steps)]
         if among is not None:
             failed = [step for step in failed if step.key in among]
         for step in failed:

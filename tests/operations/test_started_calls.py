@@ -406,3 +406,31 @@ def test_a_workflow_keeps_the_result_of_a_call_that_is_erased(order):
     assert change(order, call_id(order, "job"), "erase").settled == 1
     order.signal("go")
     assert order.after() == "a"
+
+
+@pytest.mark.parametrize("is_erased", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_the_error_of_a_call_outlasts_its_chord(order, later, is_erased):  # noqa: F811 - a fixture
+    def code(step):
+        call = step.start("job", order.job("a"))
+        step.wait_for("go")
+        return repr(call.get(propagate=False))
+
+    order.broken.add("a")
+    order.run(code)
+    if is_erased:
+        change(order, call_id(order, "job"), "erase")
+    else:
+        later("100d")
+    order.signal("go")
+    assert order.after() == "OSError('a is down')"
+
+
+def test_a_retry_does_not_run_a_call_that_the_workflow_has_revoked(order):
+    def code(step):
+        call = step.start("job", order.job("a", DAY))
+        call.revoke()
+        return call.get()
+
+    order.run(code)
+    order.change("retry")
+    assert (type(order.after("2d")), order.done) == (TaskRevokedError, [])
