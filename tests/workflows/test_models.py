@@ -41,6 +41,7 @@ from pydantic import (
 )
 
 from outbox_core import InvalidInputError, install
+from outbox_core.common.limits import Limits
 from outbox_core.tasks.serialization import encode_message
 from outbox_core.workflows.models import ResultType
 from outbox_core.workflows.outcomes import decode_result
@@ -411,7 +412,8 @@ def test_the_refusal_of_a_valid_value_names_its_cause(kind, value, cause):
         ResultType(kind).dump("make", value)
 
 
-def test_notes_do_not_count_toward_the_size_of_a_result(run):
+def test_notes_do_not_count_toward_a_lowered_limit_on_a_result(run, monkeypatch):
+    monkeypatch.setattr(Limits, "allows_large_calls", False)
     fitting = [Dog()] * (256 * 1024 // len('{"kind":"dog","name":""},') - 1)
     assert run(list[Dog], fitting)[1] == [fitting] * 2
     assert str(run(list[Dog], [*fitting, Dog(), Dog()])[0].result).endswith("; return an id instead")
