@@ -186,7 +186,9 @@ class KitDriver(Driver):
     def work(self):
         while True:
             with suppress(SystemExit, RunCancelledError):
-                return self.kit.outbox.settle_all()
+                self.kit.outbox.settle_all()
+                self.ledger.write("idle")
+                return
             self.kit.advance(self.outbox.settings.limits.effect_lease)
             self.outbox.tenant(self.tenant).effects.reclaim()
 

@@ -14,7 +14,7 @@ from uuid import uuid4
 from celery import chain, chord, group
 from celery.exceptions import Ignore
 
-from outbox_core import Limit, Match, RetryLater
+from outbox_core import Call, Limit, Match, RetryLater
 from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES
 
 LIMIT = Limit("programs", rate_limit=LIMIT_RATE, burst=LIMIT_BURST, concurrency=2, per_tenant=True)
@@ -77,6 +77,9 @@ def register(app, ledger_of, run_class=None, **options):
     def on_failure(_task, error, _task_id, args, *_):
         ledger_of(args[0]["name"]).write("failed", node=args[0]["name"], error=type(error).__name__)
 
+    def on_success(_task, _result, _task_id, args, *_):
+        ledger_of(args[0]["name"]).write("succeeded", node=args[0]["name"])
+
     def run(self, node):
         with suppress(StopIteration):  # Nothing in it waits.
             run_class(self, node, ledger_of(node["name"])).body().send(None)
@@ -101,12 +104,11 @@ def register(app, ledger_of, run_class=None, **options):
 
     shared = {"bind": True, "shared": False, "default_retry_delay": 0.2, "max_retries": MAX_RETRIES}
     retrying = {**shared, "autoretry_for": (Exception,)}
+    options |= {"on_failure": on_failure, "on_success": on_success}
     for name, function in (("node", run), ("async_node", run_async)):
         for prefix, limit in (("", None), ("limited_", LIMIT)):
-            app.task(function, name=prefix + name, on_failure=on_failure, limit=limit, **shared, **options)
-            app.task(
-                function, name=f"{prefix}retrying_{name}", on_failure=on_failure, limit=limit, **retrying, **options
-            )
+            app.task(function, name=prefix + name, limit=limit, **shared, **options)
+            app.task(function, name=f"{prefix}retrying_{name}", limit=limit, **retrying, **options)
     app.task(keyed, name="ordered", ordering_key=key, **retrying)
     app.task(keyed, name="unique", unique_key=key, **retrying)
     app.task(keyed, name="debounced", unique_key=key, debounce=0.3, **{**retrying, "default_retry_delay": 3})
@@ -146,6 +148,7 @@ class Run:
         self.node = node
         self.ledger = ledger
         self.identity = {"node": node["name"], "run": uuid4().hex}
+        self.started = {}
 
     def note(self, kind, **fields):
         self.ledger.write(kind, **self.identity, **fields)
@@ -187,9 +190,7 @@ class Run:
         if self.node.get("holds") and not self.ledger.count("held", node=self.node["name"]):
             self.task.hold_limit(self.node["holds"])
             self.note("held", seconds=self.node["holds"])
-        if self.node["ignores"] and not self.is_healed:
-            self.note("ignored")
-            raise Ignore
+        self.ignore_if("ignores")
         for operation in self.node["operations"]:
             try:
                 await self.handled(operation)
@@ -198,9 +199,17 @@ class Run:
                 raise
             self.note_time(after=operation["name"])
             self.set_progress(operation["name"])
+        self.ignore_if("ignores_last")
+        if self.started:
+            self.note("ending")
         if "replacement" in self.node:
             self.task.replace(signature_of(self.task.app, self.node["replacement"]))
         self.note("finished")
+
+    def ignore_if(self, option):
+        if self.node.get(option) and not self.is_healed:
+            self.note("ignored")
+            raise Ignore
 
     async def handled(self, operation):
         name = operation["name"]
@@ -268,6 +277,22 @@ class Run:
         options = {} if operation.get("propagate", True) else {"propagate": False}
         signature = signature_of(self.task.app, operation["canvas"])
         return _plain(await awaited(self.step.call(operation["name"], signature, **options)))
+
+    async def do_start(self, operation):
+        name = operation["name"]
+        self.started[name] = await awaited(self.step.start(name, signature_of(self.task.app, operation["canvas"])))
+        return self.started[name].id
+
+    async def do_receive(self, operation):
+        sources = [self.started[name] for name in operation["calls"]] + ["go"] * operation["signals"]
+        first = await awaited(self.step.receive(operation["name"], sources, operation["timeout"]))
+        return first.name if isinstance(first, Call) else first and first.value
+
+    async def do_get(self, operation):
+        return _plain(await awaited(self.started[operation["call"]].get(operation["propagate"])))
+
+    async def do_revoke(self, operation):
+        return await awaited(self.started[operation["call"]].revoke(operation["terminate"]))
 
 
 def _plain(result):

@@ -1,13 +1,15 @@
 """Judge the ledger of a program by the rules for workflows. It imports nothing from the product.
 
 The driver's own entries say what it did: `crash`, `shutdown`, `stopped`, `retried`, `signal`, `called`, `held` and
-`healed`. Its last entry, `end`, has the states of the program's tasks and the warnings that were logged.
+`healed`. With `idle` it says that nothing was left to run at that time. Its last entry, `end`, has the states of the
+program's tasks and the warnings that were logged.
 """
 
 from collections import defaultdict
 from itertools import combinations, pairwise
+from math import inf
 
-from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES, nodes_of, steps_of
+from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES, nodes_of, open_calls, steps_of
 
 _UNFINISHED = {"waiting", "scheduled", "running", "retrying", "suspended", "paused"}
 _PRECISION_S = 0.0011  # Times are stored in milliseconds.
@@ -29,6 +31,7 @@ class _Judge:
         self.operations = {operation["name"]: operation for node in self.nodes for operation in node["operations"]}
         steps = [step for operation in self.operations.values() for step in steps_of(operation)]
         self.using = {step["name"]: step["using"] for step in steps if "using" in step}
+        self.starts = {name: one for name, one in self.operations.items() if one["kind"] == "start"}
         self.end = entries[-1]
         self.stop = next(iter(self.of("stopped")), None)
 
@@ -57,6 +60,10 @@ class _Judge:
         """Return the entries of this one's kind, up to it, that follow the last of the earlier `starts`."""
         start = max((one["index"] for one in starts if one["index"] < entry["index"]), default=-1)
         return [one for one in self.of(entry["kind"], **fields) if start < one["index"] <= entry["index"]]
+
+    def restarts(self, node):
+        """Return the entries after which the steps of a node that runs again have all their retries."""
+        return self.of("failed", node=node) + self.revocations_above({node})
 
     def is_shown(self, failure):
         """Return whether the task's function has seen the error of a failed step."""
@@ -138,22 +145,167 @@ class _Judge:
         for seen in self.of("saw", caught=False):
             operation = self.operations[seen["operation"]]
             if not operation.get("propagate", True):
-                is_right = self.is_outcome(seen["value"], operation["canvas"], seen)
+                is_right = self.is_outcome(seen["value"], self.canvas_of(operation), seen)
+            elif operation["kind"] in {"call", "get"}:
+                is_right = seen["value"] == _canvas_result(self.canvas_of(operation))
             else:
-                is_right = operation["kind"] in {"sleep", "wait"} or seen["value"] == _result(operation)
+                is_right = not steps_of(operation) or seen["value"] == _result(operation)
             if not is_right:
                 yield f"{seen['operation']} returned {seen['value']}"
+
+    def canvas_of(self, operation):
+        return self.starts.get(operation.get("call"), operation)["canvas"]
 
     def is_outcome(self, value, canvas, seen):
         """Return whether each place of a value has its member's result, or an error if one of its tasks had failed."""
         if "group" in canvas:
             pairs = zip(value, canvas["group"], strict=True)
             return isinstance(value, list) and all(self.is_outcome(item, member, seen) for item, member in pairs)
-        names = {node["name"] for node in nodes_of(canvas)}
         if isinstance(value, dict):
-            return any(one["node"] in names for one in self.of("failed", "ignored")) or self.stop is not None
+            return bool(self.setbacks(canvas)) or self.stop is not None
         finished = [one["node"] for one in self.of("finished") if one["index"] < seen["index"]]
         return value == _canvas_result(canvas) and value in finished
+
+    def of_nodes(self, canvas, *kinds, with_called=True):
+        names = {node["name"] for node in nodes_of(canvas, with_called=with_called)}
+        return [entry for entry in self.of(*kinds) if entry["node"] in names]
+
+    def revocations(self, start):
+        """Return the entries after which a started call is revoked: by its `revoke`, or by its caller's `Ignore`."""
+        revokes = {name for name, one in self.operations.items() if one["kind"] == "revoke" and one["call"] == start}
+        stored = min((one["index"] for one in self.of("saw") if one["operation"] in revokes), default=inf)
+        found = [one for one in self.of("reached") if one["operation"] in revokes and one["index"] < stored]
+        for started in self.of("saw", operation=start):
+            found += self.of("ignored", run=started["run"])
+        return sorted(found, key=lambda entry: entry["index"])
+
+    def revocations_above(self, names):
+        above = [name for name, one in self.starts.items() if names & {n["name"] for n in nodes_of(one["canvas"])}]
+        return [entry for name in above for entry in self.revocations(name)]
+
+    def setbacks(self, canvas):
+        """Return the entries that may have ended one of a canvas's tasks without a result."""
+        revocations = self.revocations_above({node["name"] for node in nodes_of(canvas)})
+        return self.of_nodes(canvas, "failed", "ignored") + revocations + self.of("stopped")
+
+    def success(self, canvas):
+        """Return the entry with which the last task of a canvas has succeeded, or None."""
+        ends = [self.of("succeeded", node=name) for name in _flattened(_canvas_result(canvas))]
+        return max((end[0] for end in ends), key=lambda entry: entry["index"]) if all(ends) else None
+
+    def earliest_end_of_call(self, start):
+        """Return an entry before which a started call cannot have ended, or None if it never has."""
+        canvas = self.starts[start]["canvas"]
+        ends = filter(None, [self.success(canvas), *self.setbacks(canvas)])
+        return min(ends, key=lambda entry: entry["index"], default=None)
+
+    def latest_end_of_call(self, start):
+        """Return an entry by which a started call's caller has got its result for good, or None."""
+        canvas = self.starts[start]["canvas"]
+        end = self.success(canvas)
+        if end is None and "name" in canvas and "replacement" not in canvas and not self.raisings(start):
+            end = next(reversed(self.of("failed", node=canvas["name"])), None)
+        later = (idle for idle in self.of("idle") if end and idle["index"] > end["index"])
+        return next(later, None)
+
+    def raisings(self, start):
+        """Return the entries at which a task may have raised a started call's error."""
+        gets = {name for name, one in self.operations.items() if one["kind"] == "get" and one["call"] == start}
+        found = [entry for entry in self.of("raised") if entry["operation"] in gets]
+        for node in self.nodes:
+            if self.starts[start] in (calls := open_calls(node)):
+                earlier = [self.success(one["canvas"]) for one in calls[: calls.index(self.starts[start])]]
+                after = max((end["index"] if end else inf for end in earlier), default=-1)
+                found += [entry for entry in self.of("ending", node=node["name"]) if entry["index"] > after]
+        return found
+
+    def choices(self):
+        """Yield each `receive` that has returned, with the first entry of that."""
+        for name, seen in self.by("saw", "operation").items():
+            if self.operations[name]["kind"] == "receive":
+                yield self.operations[name], seen[0]
+
+    def unread_signal(self, moment):
+        taken = {one["value"] for one in self.of("saw") if one["index"] < moment["index"] and _is_signal(one["value"])}
+        return next((signal for signal in self.of("signal") if signal["value"] not in taken), None)
+
+    def rule_start_receive_returns_what_came_first(self):
+        """A crash before the `receive` is stored may move its timeout, so that is known only within two bounds."""
+        for receive, seen in self.choices() if self.exact else ():
+            name, value, timeout = receive["name"], seen["value"], receive["timeout"]
+            signal = self.unread_signal(seen) if receive["signals"] else None
+            reached = self.of("reached", operation=name)[0]
+            if value is None:
+                chosen = {"at": reached["at"] + (inf if timeout is None else timeout), "index": reached["index"]}
+            else:
+                chosen = self.earliest_end_of_call(value) if value in receive["calls"] else signal
+            if chosen is None or chosen["index"] > seen["index"] or chosen["at"] > seen["at"] + _PRECISION_S:
+                yield f"{name} returned {value} before that had happened"
+                continue
+            rivals = {call: self.latest_end_of_call(call) for call in receive["calls"]}
+            for rival, end in rivals.items():
+                if end and rival != value and end["at"] < chosen["at"] - _PRECISION_S:
+                    yield f"{name} returned {value}, although {rival} had ended before"
+            is_first = signal and (signal["index"] < chosen["index"] or signal["at"] < chosen["at"] - _PRECISION_S)
+            if is_first and value != signal["value"]:
+                yield f"{name} returned {value}, although {signal['value']} had come before"
+            is_late = timeout and chosen["at"] > reached["at"] + timeout + _PRECISION_S
+            if is_late and not self.between(reached, seen, "crash", "shutdown") and not self.of("shutdown"):
+                yield f"{name} returned {value}, which came after its timeout"
+
+    def rule_start_a_task_ends_only_after_its_open_calls(self):
+        for node in self.nodes if self.exact else ():
+            ends = self.of("succeeded", node=node["name"]) + self.of_nodes(node.get("replacement"), "run")
+            for start in open_calls(node) if ends else ():
+                success = self.success(start["canvas"])
+                if success is None or success["index"] > ends[0]["index"]:
+                    yield f"{node['name']} ended before {start['name']}"
+
+    def is_restarted(self, start, first, run):
+        """Return whether an operator, or an error that the caller has raised, explains a run that follows an entry."""
+        ids = {one["task_id"] for one in self.of_nodes(self.starts[start]["canvas"], "run")}
+        is_retried = any(one["task_id"] in ids for one in self.between(first, run, "retried"))
+        return is_retried or any(one["index"] < run["index"] for one in self.raisings(start))
+
+    def rule_start_only_a_call_whose_error_was_raised_runs_again(self):
+        for name, start in self.starts.items() if self.exact else ():
+            for end in self.of_nodes(start["canvas"], "failed", "succeeded", with_called=False):
+                run = next((one for one in self.of("run", node=end["node"]) if one["index"] > end["index"]), None)
+                if run and end["kind"] == "succeeded":
+                    yield f"{end['node']} ran again after it had succeeded"
+                elif run and not self.is_restarted(name, end, run) and not self.of("ignored"):
+                    yield f"{end['node']} ran again, although nothing had raised the error of {name}"
+
+    def rule_start_a_revoked_call_does_no_more_work(self):
+        for name, start in self.starts.items() if self.exact else ():
+            for revoked in self.revocations(name)[:1]:
+                if revoked["kind"] == "ignored":
+                    done = [idle for idle in self.of("idle") if idle["index"] > revoked["index"]]
+                else:
+                    done = self.of("saw", operation=revoked["operation"])
+                began = self.of_nodes(start["canvas"], "began", with_called=False)
+                late = [one for one in began if done and self.is_too_late(one, done[0], began)]
+                is_rerun = self.of("ignored") and len(self.of("run", node=revoked["node"])) > 1
+                if late and not self.is_restarted(name, revoked, late[0]) and not is_rerun:
+                    yield f"{late[0]['step']} began after {name} was revoked"
+
+    def is_too_late(self, step, revoked, began):
+        """A task that a worker has claimed already may begin one more operation."""
+        own = [one for one in began if one["node"] == step["node"] and revoked["index"] < one["index"] <= step["index"]]
+        operations = {_operation_of(self.operations, one["step"]) for one in own}
+        return len(operations) > 1 or bool(self.between(revoked, step, "idle"))
+
+    def rule_start_no_correct_program_is_held_or_refused(self):
+        """An automatic retry is refused at the `start` of a call whose task has undone its work."""
+        for entry in self.of("failed") if self.starts else ():
+            if entry["error"] == "InvalidInputError" and not self.of("done", unstorable=True):
+                yield f"{entry['node']} was refused"
+        for entry in self.of("error"):
+            operation = self.operations[entry["operation"]]
+            is_undone = operation["kind"] == "start" and self.of_nodes(operation["canvas"], "handled")
+            if operation["kind"] in {"start", "receive", "revoke"} and not is_undone:
+                yield f"{entry['operation']} raised"
+        yield from (line for line in self.end["warnings"] if "workflow-changed" in line or "step-not-reached" in line)
 
     def rule_propagate_a_call_without_it_raises_nothing(self):
         for error in self.of("error"):
@@ -174,12 +326,14 @@ class _Judge:
         for failure in self.of("step failed") if self.exact else ():
             if (step := failure["step"]) not in self.using or step not in self.operations:
                 continue
-            attempts = len(self.since(self.of("failed", node=failure["node"]), failure, step=step))
+            attempts = len(self.since(self.restarts(failure["node"]), failure, step=step))
             if self.is_shown(failure) != (attempts > self.max_retries(step)):
                 yield f"the error of {step} was {'shown' if self.is_shown(failure) else 'hidden'} at attempt {attempts}"
             options = self.using[step]
             delay = 2 ** (attempts - 1) if "retry_backoff" in options else options.get("default_retry_delay", 0.2)
             later = [run for run in self.of("run", node=failure["node"]) if run["index"] > failure["index"]]
+            if later and any(failure["index"] < one["index"] for one in self.revocations_above({failure["node"]})):
+                continue
             if later and not self.is_shown(failure) and later[0]["at"] < failure["at"] + delay - _PRECISION_S:
                 yield f"{step} was retried after {later[0]['at'] - failure['at']:.2f} s instead of {delay} s"
 
@@ -220,7 +374,7 @@ class _Judge:
                 yield f"{sorted(steps)} shared a key"
 
     def taken_signals(self):
-        waits = [seen for seen in self.of("saw", caught=False) if self.operations[seen["operation"]]["kind"] == "wait"]
+        waits = [seen for seen in self.of("saw", caught=False) if _is_signal(seen["value"])]
         return list({seen["operation"]: seen["value"] for seen in waits}.values())
 
     def rule_4_a_signal_is_taken_once_and_in_order(self):
@@ -323,7 +477,7 @@ class _JudgeOfRetrySteps(_Judge):
         handled = failure["step"].removesuffix(" handled")
         if handled not in self.using and self.of("done", step=handled, unstorable=True):
             steps.add(handled)
-        return sum(one["step"] in steps for one in self.since(self.of("failed", node=failure["node"]), failure))
+        return sum(one["step"] in steps for one in self.since(self.restarts(failure["node"]), failure))
 
     def rule_retry_the_function_sees_only_the_last_error(self):
         """A handler's step is judged like any other, so it must have had retries of its own."""
@@ -352,7 +506,8 @@ class _JudgeOfRetrySteps(_Judge):
     def rule_retry_timeouts_and_the_errors_of_calls_arrive_at_once(self):
         for node, runs in self.by("run", "node").items() if self.exact else ():
             for run, following in pairwise(runs):
-                if following["retries"] > run["retries"] and not self.of("step failed", "raised", run=run["run"]):
+                causes = self.of("step failed", "raised", "ending", run=run["run"])
+                if following["retries"] > run["retries"] and not causes:
                     yield f"{node} was retried, although no step had failed and the function had not raised"
 
     def rule_retry_only_an_operator_repeats_a_wait_that_has_timed_out(self):
@@ -411,13 +566,11 @@ class _JudgeOfRetrySteps(_Judge):
             return reached_at + max(operation["seconds"], 0)
         if operation["kind"] == "wait":
             return self.of("signal", value=seen["value"])[0]["at"] if self.exact else reached_at
-        if operation["kind"] == "call":
-            children = {node["name"] for node in nodes_of(operation["canvas"])}
-            finished = [
-                one["at"] for one in self.of("finished") if one["node"] in children and one["index"] < seen["index"]
-            ]
-            return max(finished, default=reached_at) if self.exact else reached_at
-        return max(self.of("done", step=step["name"])[0]["at"] for step in operation.get("steps", [operation]))
+        if operation["kind"] in {"call", "get"}:
+            finished = self.of_nodes(self.canvas_of(operation), "finished", with_called=not self.starts)
+            ends = [one["at"] for one in finished if one["index"] < seen["index"] and self.exact]
+            return max(ends, default=reached_at if operation["kind"] == "call" else 0)
+        return max((self.of("done", step=step["name"])[0]["at"] for step in steps_of(operation)), default=reached_at)
 
 
 def _replacements(node):
@@ -436,9 +589,15 @@ def _operation_of(operations, step):
 def _result(operation):
     if operation["kind"] == "step":
         return operation["name"]
-    if operation["kind"] == "overlap":
-        return [step["name"] for step in operation["steps"]]
-    return _canvas_result(operation["canvas"])
+    return [step["name"] for step in operation["steps"]]
+
+
+def _is_signal(value):
+    return isinstance(value, str) and value.startswith("signal ")
+
+
+def _flattened(result):
+    return [name for item in result for name in _flattened(item)] if isinstance(result, list) else [result]
 
 
 def _canvas_result(canvas):

@@ -2,6 +2,8 @@
 
 A node is one task: a list of operations, and perhaps a replacement. A canvas is a node, or a chain, group or chord of
 canvases. Every node and every operation has a name that is unique in its program.
+
+A `get` and a `revoke` name the `start` of their `call`, and a `receive` those of its `calls`.
 """
 
 import random
@@ -21,8 +23,11 @@ LIMIT_RATE, LIMIT_BURST = 4, 3
 SUBSCRIBERS = ("on_ordered", "on_debounced")
 
 
-def generate(seed):
-    program = _Generator(seed).program()
+def generate(seed, *, starts_calls=False):
+    generator = _Generator(seed)
+    program = generator.program()
+    if starts_calls:
+        generator.add_started_calls(program)
     if seed % 4 == 1:
         return _with_events(program)
     return _with_limit(program) if seed % 4 == 3 else program
@@ -154,6 +159,54 @@ class _Generator:
         members = [self.canvas(depth, inner), self.canvas(depth, inner)]
         return {"group": members} if kind == "group" else {"chord": members, "body": self.node(depth)}
 
+    def add_started_calls(self, program):
+        """Start most calls instead, add some that race with them, and send more signals."""
+        continuing = [program["root"]]
+        while replacement := continuing[-1].get("replacement"):
+            continuing.append(replacement.get("chain", [replacement])[-1])
+        for node in list(nodes_of(program["root"])):
+            operations, is_root = node["operations"], node in continuing
+            for operation in operations:
+                if operation["kind"] == "call" and self.chance(0.8):
+                    operation |= {"kind": "start", "handling": "none"}
+            for _ in range(self.dice.randint(1, 2) if node is program["root"] else self.chance(0.25)):
+                canvas = {"group": [self.racer(), self.racer()]} if self.chance(0.25) else self.racer()
+                operations.insert(self.dice.randint(0, len(operations)), self.use("start", canvas=canvas))
+            self.use_started_calls(operations, takes_signals=is_root)
+            node["ignores_last"] = not is_root and self.chance(0.1)
+        for _ in range(self.dice.randint(0, 2)):
+            program["actions"].insert(0, self.action() | {"kind": "signal"})
+
+    def racer(self):
+        self.budget = 0
+        node = self.node(2)
+        node["operations"].insert(0, self.use("sleep", seconds=self.dice.choice((-5, 0.2, 0.6, 1.5))))
+        return node
+
+    def use(self, kind, **fields):
+        return {"kind": kind, "name": self.name(kind), "handling": "none", **fields}
+
+    def use_started_calls(self, operations, *, takes_signals):
+        """A call with two `get`s never ends its task, because no retry may change what the first has returned."""
+        for start in [one for one in operations if one["kind"] == "start"]:
+            place, call = operations.index(start), start["name"]
+            earlier = [one["name"] for one in operations[:place] if one["kind"] == "start"]
+            uses = []
+            for _ in range(self.dice.choice((0, 1, 1, 2))):
+                calls = [call, *(one for one in earlier if self.chance(0.7))]
+                self.dice.shuffle(calls)
+                timeout, signals = self.dice.choice((None, None, 0, 0.4, 1)), takes_signals and self.chance(0.5)
+                uses.append(self.use("receive", calls=calls, signals=signals, timeout=timeout))
+            if self.chance(0.25):
+                uses.append(self.use("revoke", call=call, terminate=self.chance(0.3)))
+            gets = self.dice.choice((0, 0, 1, 1, 1, 2))
+            for _ in range(gets):
+                handling = self.dice.choice(HANDLING) if gets == 1 else "catch"
+                uses.append(self.use("get", call=call, propagate=self.chance(0.6), handling=handling))
+            for use in uses:
+                place = self.dice.randint(place + 1, len(operations))
+                operations.insert(place, use)
+
     def keyed_call(self):
         return {
             "kind": self.dice.choice(("ordered", "unique", "debounced")),
@@ -170,15 +223,21 @@ class _Generator:
         return {"kind": self.dice.choice(kinds), "after": self.dice.randint(0, 4), "draw": self.dice.random()}
 
 
-def nodes_of(canvas):
+def open_calls(node):
+    """Return the `start`s that a node neither awaits nor revokes."""
+    collected = {operation.get("call") for operation in node["operations"]}
+    return [one for one in node["operations"] if one["kind"] == "start" and one["name"] not in collected]
+
+
+def nodes_of(canvas, *, with_called=True):
     """Yield the nodes of a canvas, with those that they call or are replaced by."""
     if canvas is None:
         return
     if "name" not in canvas:
         for member in [*canvas.get("chain", canvas.get("group", canvas.get("chord"))), canvas.get("body")]:
-            yield from nodes_of(member)
+            yield from nodes_of(member, with_called=with_called)
         return
     yield canvas
-    for operation in canvas["operations"]:
+    for operation in canvas["operations"] if with_called else ():
         yield from nodes_of(operation.get("canvas"))
-    yield from nodes_of(canvas.get("replacement"))
+    yield from nodes_of(canvas.get("replacement"), with_called=with_called)

@@ -163,7 +163,16 @@ class _Interpreter:
         if operation["kind"] != "call":
             return getattr(self.steps, operation["kind"])(name, seconds)
         child = self.task.app.tasks["child"].si(self.record.call, self.record.round, key, bool(operation["failure"]))
-        return self.steps.call(name, child.set(countdown=seconds))
+        child.set(countdown=seconds)
+        how = self.driver.plan.calls_by[self.record.release]
+        return self.steps.call(name, child) if how == "call" else self.start_and_get(name, child, how)
+
+    async def start_and_get(self, name, child, how):
+        """To the oracle, these steps are one wait."""
+        call = await _awaited(self.steps.start(name, child))
+        if how == "receive":
+            call = await _awaited(self.steps.receive(f"end of {name}", call))
+        return await _awaited(call.get())
 
     def work(self, operation, turns, details):
         def function():

@@ -24,6 +24,7 @@ class Plan:
     A call replaces itself until it has run `rounds` times.
     With `allows_return`, the app allows `step-not-reached`. Without `retry_steps`, the task opts out of that default.
     With `resumes`, all workers are replaced at once, and the calls resume "early" or "late", after their waits.
+    `calls_by` says how each release makes a call: by "call", by a start and its "get", or with a "receive" between those.
     """
 
     seed: int
@@ -35,6 +36,7 @@ class Plan:
     allows_return: bool = False
     retry_steps: bool = False
     resumes: str = ""
+    calls_by: tuple = ("call",) * 3
 
 
 def generate(seed, *, allows_return=False):
@@ -42,6 +44,17 @@ def generate(seed, *, allows_return=False):
     if seed % 12 in {4, 6}:
         return _around_a_failure(plan)
     return _around_a_wait(plan) if seed % 2 else plan
+
+
+def with_started_calls(plan):
+    """Make the releases start their calls. Changing a call into a start and its `get`, or back, changes no path."""
+    dice = random.Random(f"started {plan.seed}")  # noqa: S311 - no secret
+    choices = [("receive",) * 3, ("receive",) * 3, ("get",) * 3, ("call", "get", "get"), ("get", "call", "call")]
+    return replace(plan, calls_by=dice.choice(choices))
+
+
+def has_calls(plan):
+    return any(one["kind"] == "call" for block, _ in _blocks_of(plan.releases[OLD]) for one in block)
 
 
 def _around_a_failure(plan):

@@ -3,6 +3,7 @@
 import json
 import logging
 from contextlib import closing, contextmanager
+from functools import partial
 
 import pytest
 from celery import Celery
@@ -81,6 +82,16 @@ def test_a_sample_of_programs_with_retry_steps_keeps_the_rules(caplog, part):
 def test_a_sample_of_programs_with_step_options_keeps_the_rules(caplog, part):
     """Every other part has `retry_steps`."""
     with judging(caplog, retry_steps=bool(part % 2), step_options=True) as judge:
+        assert judge(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
+@pytest.mark.parametrize("part", seeds(quick=1, long=23, soak=960))
+def test_a_sample_of_programs_with_started_calls_keeps_the_rules(caplog, part):
+    """Every other part has `retry_steps`, and every third has step options."""
+    starting = partial(generate, starts_calls=True)
+    with judging(caplog, retry_steps=bool(part % 2), step_options=part % 3 == 2, generate=starting) as judge:
         assert judge(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
 
 

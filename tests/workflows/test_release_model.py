@@ -13,7 +13,7 @@ from outbox_core.testing import OutboxTest
 from tests.tiers import seeds
 from tests.workflows.release_driver import ReleaseDriver
 from tests.workflows.release_interpreter import register
-from tests.workflows.release_plans import generate
+from tests.workflows.release_plans import generate, has_calls, with_started_calls
 from tests.workflows.small_pages import pages_for
 
 pytestmark = [pytest.mark.promise("T30"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
@@ -30,9 +30,11 @@ class Model:
         self.counts = Counter()
         register(app, lambda: self.driver)
 
-    def violations(self, chosen):
+    def violations(self, chosen, *, starts_calls=False):
         """Return the broken rules by seed."""
         plans = (generate(seed, allows_return=self.allows_return) for seed in chosen)
+        if starts_calls:
+            plans = map(with_started_calls, filter(has_calls, plans))
         return {plan.seed: found for plan in plans if (found := self._run(plan))}
 
     def _run(self, plan):
@@ -62,3 +64,10 @@ def model(caplog, monkeypatch, allow):
 @pytest.mark.parametrize("part", seeds(quick=1, long=16, soak=500))
 def test_a_sample_of_deploys_keeps_every_call_on_its_path(model, part):
     assert model.violations(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("allow", [(), ("step-not-reached",)], ids=["default", "allowing returns"])
+@pytest.mark.parametrize("part", seeds(quick=1, long=8, soak=500))
+def test_a_sample_of_deploys_with_started_calls_keeps_every_call_on_its_path(model, part):
+    assert model.violations(range(part * 2 * PART_SIZE, (part + 1) * 2 * PART_SIZE), starts_calls=True) == {}

@@ -17,6 +17,7 @@ from tests.simulation.crash.pause_plays import OF_PAUSES
 from tests.simulation.crash.plays import OF_EFFECTS
 from tests.simulation.crash.signal_plays import OF_SIGNALS
 from tests.simulation.crash.staged_plays import OF_STAGED
+from tests.simulation.crash.started_plays import OF_STARTED
 from tests.simulation.crash.step_plays import OF_STEPS
 from tests.simulation.crash.task_plays import OF_TASKS
 from tests.simulation.crash.undo_plays import OF_UNDOS
@@ -46,4 +47,5 @@ PLAYS = (
     *OF_PAGES,
     *OF_WAITS,
     *OF_LINES,
+    *OF_STARTED,
 )

@@ -105,5 +105,14 @@ class UndoingRun(interpreter.Run):
         return await awaited(self.runner(operation)(step_name(operation), self.work, operation))
 
     async def do_call(self, operation):
-        canvas = _called_by(operation["canvas"], [self.call, operation["name"]])
-        return await super().do_call({**operation, "canvas": canvas})
+        return await super().do_call(self.with_caller(operation))
+
+    async def do_start(self, operation):
+        return await super().do_start(self.with_caller(operation))
+
+    async def do_revoke(self, operation):
+        self.note("revoking", start=operation["call"], terminate=operation["terminate"])
+        return await super().do_revoke(operation)
+
+    def with_caller(self, operation):
+        return {**operation, "canvas": _called_by(operation["canvas"], [self.call, operation["name"]])}

@@ -58,9 +58,20 @@ def _value_of(canvas):
     return _value_of(canvas["body"] if "chord" in canvas else canvas["chain"][-1])
 
 
+def _with_failures_of_open_calls(entries):
+    """A node's own code does not see the error that its end raises, so only `on_failure` has noted it."""
+    last = {}
+    for entry in entries:
+        earlier = last.get(entry.get("node"), {})
+        if entry["kind"] == "failed" and earlier.get("kind") == "finished":
+            yield {**earlier, **entry, "kind": "failure", "is_own": entry["error"] == "InvalidInputError"}
+        last[entry.get("node")] = entry
+        yield entry
+
+
 class _Judge:
     def __init__(self, program, entries):
-        self.entries = [{**entry, "index": index} for index, entry in enumerate(entries)]
+        self.entries = [{**entry, "index": at} for at, entry in enumerate(_with_failures_of_open_calls(entries))]
         self.end = self.entries[-1]
         self.root = entries[0]["call"]
         self.nodes = {node["name"]: node for node in nodes_of(program["root"])}
@@ -136,7 +147,19 @@ class _Judge:
         """Return the changes that may have stopped a call. A restart stops the calls that it forgets."""
         above = self.callers(call)
         stops = [one for one in self.before(moment, *STOPS, "erase") if one["call"] in {call, *above}]
-        return stops + [one for one in self.before(moment, "retry", from_start=True) if one["call"] in above]
+        stops += [one for one in self.before(moment, "retry", from_start=True) if one["call"] in above]
+        return stops + [entry for one in (call, *above) for entry in self.revocations(one, moment)]
+
+    def revocations(self, call, moment):
+        """Return the entries with which a caller has revoked a started call: a `revoke`, `Ignore` or one of `throws`."""
+        caller, start = (call in self.calls and self.calls[call]["caller"]) or (None, None)
+        if start is None or self.operations[start]["kind"] != "start":
+            return []
+        found = self.before(moment, "revoking", call=caller, start=start) + self.before(moment, "ignored", call=caller)
+        declined = [one for one in self.before(moment, "failure") if one["error"].startswith("Declined")]
+        if any(caller in {one["call"], *self.callers(one["call"])} for one in declined):
+            found += self.before(moment, "failure", "ending", call=caller)
+        return [{**one, "kind": "terminate" if one.get("terminate") else "revoke"} for one in found]
 
     def deadline(self, call):
         """Return the earliest and the latest time at which the call's own deadline may pass."""
@@ -196,6 +219,14 @@ class _Judge:
                 if called != due and (called or not spared):
                     yield f"{call} is {quiet['states'][call]} at {quiet['index']} with {called}"
 
+    def rule_started_calls_are_stopped_with_their_caller(self):
+        for quiet in self.of("quiet"):
+            for call, state in quiet["states"].items():
+                caller = next(iter(self.callers(call)), None)
+                is_started = caller and self.operations.get(self.calls[call]["caller"][1], {}).get("kind") == "start"
+                if is_started and state not in _ENDED and quiet["states"].get(caller) in _ENDED - {"failed"}:
+                    yield f"{call} is {state} at {quiet['index']}, although {caller} is {quiet['states'][caller]}"
+
     def rule_undos_run_one_at_a_time(self):
         for call in self.calls:
             for first, second in pairwise(self.undos(call)):
@@ -228,11 +259,13 @@ class _Judge:
             return [None]
         start = (self.entries[0], *self.before(undo, "retry", call=call, from_start=True))[-1]
         seen = self.before(undo, "saw", call=call, operation=name, caught=False)
+        if operation["kind"] == "start":
+            seen = []
         if seen and seen[-1]["index"] > start["index"]:
             return [seen[-1]["value"]]
         if operation["kind"] == "wait":
             return [None, *(signal["value"] for signal in self.before(undo, "signal"))]
-        if operation["kind"] == "call":
+        if "canvas" in operation:
             value = _value_of(operation["canvas"])
             ends = self.ends_of_call(call, name, value, undo)
         else:
@@ -263,11 +296,17 @@ class _Judge:
         was_left_failed = any(self.is_retryable(call, failure) for failure in self.of("failure", call=call))
         return None if was_left_failed else next(reversed(self.of(*_UNDOING, call=call)), None)
 
+    def awaits(self, name, call):
+        """Return whether an operation gives the result of a `call` or a `start`."""
+        operation = self.operations[name]
+        return operation["call"] == call if operation["kind"] == "get" else (name, operation["kind"]) == (call, "call")
+
     def rule_a_caller_continues_after_the_undo(self):
         for call, run in self.calls.items():
             if (last := self.last_undo_of_direct_end(call)) and run["caller"]:
                 caller, operation = run["caller"]
-                for entry in self.after(run, "error", "saw", call=caller, operation=operation)[:1]:
+                results = self.after(run, "error", "saw", call=caller)
+                for entry in [one for one in results if self.awaits(one["operation"], operation)][:1]:
                     if entry["index"] < last["index"]:
                         yield f"{caller} continued at {entry['index']}, before the undo of {call} had ended"
 

@@ -14,9 +14,10 @@ _REPAIRS = ("retry", "retry", "restart", "restart", "signal", "discard", "erase"
 _ACTIONS = (*STOPS, *STOPS, *_REPAIRS[1:], "crash", "crash", "delay")
 
 
-def with_undos(seed):
+def with_undos(seed, *, starts_calls=False):
     dice = random.Random(f"undos {seed}")  # noqa: S311 - no secret
-    roots = [generate(8 * seed + offset)["root"] for offset in (0, 2, 4, 6)]  # These have neither events nor limits.
+    seeds = range(8 * seed, 8 * seed + 8, 2)  # These have neither events nor limits.
+    roots = [generate(one, starts_calls=starts_calls)["root"] for one in seeds]
     root = next((one for one in roots if one["operations"][0]["kind"] == "call"), roots[0])
     nodes = list(nodes_of(root))
     is_retryable = dice.random() < 0.45
@@ -72,7 +73,7 @@ def _add_undo(dice, operation, *, on_failure):
     if operation["kind"] == "step":
         operation["throws"] = dice.random() < 0.25
         operation["fails"] *= dice.random() < 0.6
-    if operation["kind"] != "overlap" and dice.random() < 0.7:
+    if operation["kind"] not in {"overlap", "receive", "get", "revoke"} and dice.random() < 0.7:
         operation["undo"] = {
             "on_failure": on_failure,
             "raises": dice.random() < 0.15,

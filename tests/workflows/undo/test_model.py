@@ -40,12 +40,14 @@ def run(program):
         return UndoDriver(kit, app, program, ledger, list).run()
 
 
-def judged(chosen, *, own_undos=False):
+def judged(chosen, *, own_undos=False, starts_calls=False):
     """Return the broken rules by seed. `pytest -s` shows what the programs have exercised."""
     broken = {}
     counts = Counter()
     for seed in chosen:
-        program = with_own_undos(with_undos(seed)) if own_undos else with_undos(seed)
+        program = with_undos(seed, starts_calls=starts_calls)
+        if own_undos:
+            program = with_own_undos(program)
         entries = run(program)
         counts += coverage(program, entries)
         if found := violations(program, entries):
@@ -67,6 +69,14 @@ def test_a_sample_of_programs_keeps_the_rules(caplog, part):
 def test_a_sample_of_programs_with_undos_from_their_senders_keeps_the_rules(caplog, part):
     caplog.set_level(logging.CRITICAL, logger="celery")
     assert judged(range(part * PART_SIZE, (part + 1) * PART_SIZE), own_undos=True) == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("part", seeds(quick=1, long=19, soak=960))
+def test_a_sample_of_programs_with_started_calls_keeps_the_rules(caplog, part):
+    """Every other part has undos from the senders."""
+    caplog.set_level(logging.CRITICAL, logger="celery")
+    assert judged(range(part * PART_SIZE, (part + 1) * PART_SIZE), own_undos=bool(part % 2), starts_calls=True) == {}
 
 
 @pytest.mark.long
