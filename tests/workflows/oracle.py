@@ -63,7 +63,9 @@ class _Judge:
 
     def restarts(self, node):
         """Return the entries after which the steps of a node that runs again have all their retries."""
-        return self.of("failed", node=node) + self.revocations_above({node})
+        revoked = min((one["index"] for one in self.revocations_above({node})), default=inf)
+        reruns = [run for run in self.of("run", node=node, retries=0) if run["index"] > revoked]
+        return self.of("failed", node=node) + reruns
 
     def is_shown(self, failure):
         """Return whether the task's function has seen the error of a failed step."""
@@ -332,7 +334,7 @@ class _Judge:
             options = self.using[step]
             delay = 2 ** (attempts - 1) if "retry_backoff" in options else options.get("default_retry_delay", 0.2)
             later = [run for run in self.of("run", node=failure["node"]) if run["index"] > failure["index"]]
-            if later and any(failure["index"] < one["index"] for one in self.revocations_above({failure["node"]})):
+            if later and later[0] in self.restarts(failure["node"]):
                 continue
             if later and not self.is_shown(failure) and later[0]["at"] < failure["at"] + delay - _PRECISION_S:
                 yield f"{step} was retried after {later[0]['at'] - failure['at']:.2f} s instead of {delay} s"
@@ -568,7 +570,8 @@ class _JudgeOfRetrySteps(_Judge):
             return self.of("signal", value=seen["value"])[0]["at"] if self.exact else reached_at
         if operation["kind"] in {"call", "get"}:
             finished = self.of_nodes(self.canvas_of(operation), "finished", with_called=not self.starts)
-            ends = [one["at"] for one in finished if one["index"] < seen["index"] and self.exact]
+            is_known = self.exact and (operation["kind"] == "call" or not self.of("retried"))  # Or it ended twice.
+            ends = [one["at"] for one in finished if one["index"] < seen["index"] and is_known]
             return max(ends, default=reached_at if operation["kind"] == "call" else 0)
         return max((self.of("done", step=step["name"])[0]["at"] for step in steps_of(operation)), default=reached_at)
 

@@ -24,7 +24,7 @@ class Plan:
     A call replaces itself until it has run `rounds` times.
     With `allows_return`, the app allows `step-not-reached`. Without `retry_steps`, the task opts out of that default.
     With `resumes`, all workers are replaced at once, and the calls resume "early" or "late", after their waits.
-    `calls_by` says how each release makes a call: by "call", by a start and its "get", or with a "receive" between those.
+    `calls_by` says how each release makes a call: by "call", by a start and its "get", or with a "receive" between.
     """
 
     seed: int

@@ -257,8 +257,12 @@ OF_STARTED = (
         _rounds(4),
         promise="T16",
     ),
-    _started_play("outcomes after a caught error", _stored(collects_a_caught_error, _until_ended("members")), _has_outcomes),
-    _started_play("Ignore after a start", _stored(ignores, kwargs={"waits": False}), _IGNORED, _rounds(3), promise="T18"),
+    _started_play(
+        "outcomes after a caught error", _stored(collects_a_caught_error, _until_ended("members")), _has_outcomes
+    ),
+    _started_play(
+        "Ignore after a start", _stored(ignores, kwargs={"waits": False}), _IGNORED, _rounds(3), promise="T18"
+    ),
     _started_play(
         "Ignore after a wait",
         _stored(ignores, _rounds(2), _signal, kwargs={"waits": True}),

@@ -25,7 +25,7 @@ def test_programs_keep_the_rules_on_workers(deploy, server):
     workers = Workers(shop)
 
     def judged(seed):
-        program = with_retry_steps(generate(seed))
+        program = with_retry_steps(generate(seed, starts_calls=seed % 3 == 0))
         return violations(program, WorkerDriver(workers, program, server.url).run(), exact=False)
 
     with ThreadPoolExecutor(6) as pool:

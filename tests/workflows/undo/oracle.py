@@ -151,7 +151,7 @@ class _Judge:
         return stops + [entry for one in (call, *above) for entry in self.revocations(one, moment)]
 
     def revocations(self, call, moment):
-        """Return the entries with which a caller has revoked a started call: a `revoke`, `Ignore` or one of `throws`."""
+        """Return the entries with which a started call was revoked: a `revoke`, `Ignore` or one of `throws`."""
         caller, start = (call in self.calls and self.calls[call]["caller"]) or (None, None)
         if start is None or self.operations[start]["kind"] != "start":
             return []
