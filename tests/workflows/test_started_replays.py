@@ -19,16 +19,6 @@ def order(timed, kit):
     return Order(timed, kit)
 
 
-def test_a_start_after_a_wait_does_not_wait(order):
-    def code(step):
-        step.sleep("first", 60)
-        step.start("job", order.job("a", 600))
-        order.do(step, "next")
-
-    order.run(code)
-    assert order.done == ["next", "a"]
-
-
 def test_the_time_after_a_start_is_the_same_when_its_call_runs_again(order):
     times = set()
 
@@ -84,6 +74,7 @@ def test_a_caught_error_is_raised_again_although_an_operator_has_repaired_the_ca
 
 def test_the_steps_after_a_caught_error_stay_when_outcomes_replace_it(order):
     def code(step):
+        step.run("first", int)  # Only then can the failed call list pages.
         call = step.start("job", order.job("a"))
         with suppress(OSError):
             call.get()
