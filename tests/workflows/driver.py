@@ -9,6 +9,7 @@ from functools import partial
 
 from outbox_core import EffectNotFoundError, InvalidInputError
 from outbox_core.errors import RunCancelledError
+from outbox_core.subscriptions.pausing import sweep_lifted
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from tests.workflows.interpreter import signature_of
 from tests.workflows.programs import nodes_of
@@ -199,6 +200,9 @@ class KitDriver(Driver):
             self.work()
 
     def settle(self):
+        if any(action.get("toggles") for action in self.program["actions"]):  # A claim may have seen a lifted pause.
+            self.work()
+            sweep_lifted(self.kit.outbox.store, self.kit.outbox.runtime)
         while True:
             self.work()
             due = self.outbox.tenant(self.tenant).part(MongoAdministeredEffects).next_due()

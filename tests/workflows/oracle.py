@@ -267,7 +267,8 @@ class _Judge:
         """Return whether an operator, or an error that the caller has raised, explains a run that follows an entry."""
         ids = {one["task_id"] for one in self.of_nodes(self.starts[start]["canvas"], "run")}
         is_retried = any(one["task_id"] in ids for one in self.between(first, run, "retried"))
-        return is_retried or any(one["index"] < run["index"] for one in self.raisings(start))
+        is_revoked = any(one["kind"] == "reached" for one in self.revocations(start))
+        return is_retried or (not is_revoked and any(one["index"] < run["index"] for one in self.raisings(start)))
 
     def rule_start_only_a_call_whose_error_was_raised_runs_again(self):
         for name, start in self.starts.items() if self.exact else ():
@@ -514,7 +515,8 @@ class _JudgeOfRetrySteps(_Judge):
 
     def rule_retry_only_an_operator_repeats_a_wait_that_has_timed_out(self):
         for timeout in self.of("gave up") if self.exact else ():
-            if len(self.since(self.of("retried"), timeout, operation=timeout["operation"])) > 1:
+            is_wait = self.operations[timeout["operation"]]["kind"] == "wait"
+            if is_wait and len(self.since(self.of("retried"), timeout, operation=timeout["operation"])) > 1:
                 yield f"{timeout['operation']} timed out again"
 
     def rule_now_is_the_same_in_every_run(self):

@@ -197,12 +197,14 @@ class _Generator:
                 self.dice.shuffle(calls)
                 timeout, signals = self.dice.choice((None, None, 0, 0.4, 1)), takes_signals and self.chance(0.5)
                 uses.append(self.use("receive", calls=calls, signals=signals, timeout=timeout))
-            if self.chance(0.25):
+            if is_revoked := self.chance(0.25):
                 uses.append(self.use("revoke", call=call, terminate=self.chance(0.3)))
             gets = self.dice.choice((0, 0, 1, 1, 1, 2))
             for _ in range(gets):
                 handling = self.dice.choice(HANDLING) if gets == 1 else "catch"
                 uses.append(self.use("get", call=call, propagate=self.chance(0.6), handling=handling))
+                if is_revoked and handling != "catch":  # No retry runs the call again, so only new code helps.
+                    uses[-1] |= {"handling": "catch", "gives_up": True}
             for use in uses:
                 place = self.dice.randint(place + 1, len(operations))
                 operations.insert(place, use)

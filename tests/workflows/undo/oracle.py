@@ -58,6 +58,12 @@ def _value_of(canvas):
     return _value_of(canvas["body"] if "chord" in canvas else canvas["chain"][-1])
 
 
+def _without_errors(outcome):
+    if isinstance(outcome, list):
+        return list(map(_without_errors, outcome))
+    return None if isinstance(outcome, dict) else outcome
+
+
 def _with_failures_of_open_calls(entries):
     """A node's own code does not see the error that its end raises, so only `on_failure` has noted it."""
     last = {}
@@ -166,7 +172,8 @@ class _Judge:
         run = self.calls[call]
         seconds = self.nodes[run["node"]].get("options", {}).get("deadline", float("inf"))
         made = self.before(run, "run", call=run["caller"][0])[0] if run["caller"] else self.entries[0]
-        return made["at"] + seconds, run["at"] + seconds
+        renewed = [run, *self.of("retry", call=call)][-1]
+        return made["at"] + seconds, renewed["at"] + seconds
 
     def is_overdue(self, call, moment):
         return any(self.deadline(one)[0] <= moment["at"] for one in (call, *self.callers(call)))
@@ -261,6 +268,8 @@ class _Judge:
         seen = self.before(undo, "saw", call=call, operation=name, caught=False)
         if operation["kind"] == "start":
             seen = []
+            if failures := self.failures_of_start(call, name, undo):
+                return [*failures, _value_of(operation["canvas"])]
         if seen and seen[-1]["index"] > start["index"]:
             return [seen[-1]["value"]]
         if operation["kind"] == "wait":
@@ -276,6 +285,15 @@ class _Judge:
             return [None, *forgotten]
         is_certain = all(end["index"] > start["index"] and not self.may_be_terminated(end) for end in ends)
         return [value] if is_certain else [value, None]
+
+    def failures_of_start(self, call, start, moment):
+        """Return what an undo may get for a call whose `get` has seen an error. Each error in a result becomes None."""
+        results = [
+            one for one in self.before(moment, "error", "saw", call=call) if self.awaits(one["operation"], start)
+        ]
+        outcomes = [one["value"] for one in results if one["kind"] == "saw" and not one["caught"]]
+        failed = [_without_errors(value) for value in outcomes if _without_errors(value) != value]
+        return [None, *failed] if failed or len(outcomes) < len(results) else []
 
     def ends_of_call(self, call, operation, value, moment):
         """Return the ends of the nodes that make up the value of a `step.call`, or nothing unless all have ended."""
