@@ -8,7 +8,7 @@ from collections import Counter
 from functools import cache
 from itertools import pairwise
 
-from tests.workflows.programs import nodes_of
+from tests.workflows.programs import nodes_of, open_calls
 from tests.workflows.undo.programs import STOPS
 
 _WORK = ("run", "began", "left")
@@ -298,9 +298,12 @@ class _Judge:
     def ends_of_call(self, call, operation, value, moment):
         """Return the ends of the nodes that make up the value of a `step.call`, or nothing unless all have ended."""
         finished = [one for one in self.before(moment, "finished") if self.is_made_by(one["call"], call, operation)]
-        ends = {one["node"]: one for one in finished}
+        ends = {one["node"]: one for one in finished if not self.is_waiting_for_open_calls(one["node"], moment)}
         names = value if isinstance(value, list) else [value]
         return [ends[name] for name in names] if set(names) <= set(ends) else []
+
+    def is_waiting_for_open_calls(self, node, moment):
+        return bool(open_calls(self.nodes[node])) and not self.before(moment, "succeeded", node=node)
 
     def is_made_by(self, call, caller, operation):
         return self.calls[call]["caller"] == [caller, operation]
@@ -361,10 +364,16 @@ class _Judge:
                 if not (has_reason or self.is_below_undone(call, quiet)):
                     yield f"{call} is cancelled at {quiet['index']}"
 
+    def is_after(self, began, latest):
+        """While another worker overlaps a run, the test kit passes time without looking for deadlines."""
+        run = self.of("run", run=began["run"])[0]
+        is_overlapped = any(one["index"] > run["index"] for one in self.before(began, "overlap"))
+        return (run if is_overlapped else began)["at"] > latest
+
     def rule_a_deadline_ends_its_call(self):
         for call in self.calls:
             latest = self.deadline(call)[1] + _LATENESS_S
-            if late := [entry for entry in self.of("began", call=call) if entry["at"] > latest]:
+            if late := [entry for entry in self.of("began", call=call) if self.is_after(entry, latest)]:
                 yield f"{call} began a step at {late[0]['index']}"
             for quiet in self.of("quiet"):
                 if quiet["at"] > latest and quiet["states"].get(call, "cancelled") not in _ENDED:
