@@ -577,7 +577,7 @@ class Attempt:
         """Replace the task, unless a `run_once` or its steps refuse that. Raises Ignore."""
         raise_refusal(self.run.effect)
         if self._steps.log is not None:
-            await_open_calls(self._steps.log)
+            await_open_calls(self._steps.log, is_replaced=True)
             self._steps.log.before_replacing(replacement)
         elif workflow := self.run.call.workflow:
             require_heir(self.task.app, workflow.undos.values(), replacement)

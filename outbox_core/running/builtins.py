@@ -87,6 +87,7 @@ from outbox_core.engine.workflows.ending import (
     WRITE_RESULT,
     storing_revoked,
 )
+from outbox_core.engine.workflows.finality import FINALITY, finality_of
 from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY
 from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.engine.workflows.store.unread import pass_signals_on, report_unread_signals
@@ -95,7 +96,7 @@ from outbox_core.tasks.canvas.backend import CALLERS_TAGS
 from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.never_called import store_never_called
-from outbox_core.tasks.canvas.parts import cause_of, error_of_call, results_of
+from outbox_core.tasks.canvas.parts import error_of_call, results_of
 from outbox_core.tasks.canvas.plans import listed
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.shortening import shorter_body
@@ -247,12 +248,12 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
         shorter = shorter_body(self.app, chord)
     elif head.failed or replaces_stopped_task(run.store, body):  # No error links are due.
         with self.attempt.following():
-            self.app.backend.fail_members(body, _dependency_error(self.app, failed))
+            self.app.backend.fail_members(body, _dependency_error(self.app, chord, failed))
     else:
         with as_last_member(self.attempt, chord, stored) as headers:
-            _fail_body(self, body, _dependency_error(self.app, failed), headers)
+            _fail_body(self, body, _dependency_error(self.app, chord, failed), headers)
     if failed is not None:
-        _fail_rest_if_stopped(self, body, _dependency_error(self.app, failed))
+        _fail_rest_if_stopped(self, body, _dependency_error(self.app, chord, failed))
         close_abandoned(run.store, head)
     ended = ChordEnded(chord_id, succeeded, keep, head.round, shorter, has_tags)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
@@ -352,11 +353,14 @@ def _error_links(body: Any) -> list[Any]:
     return maybe_list(body["options"].get("link_error")) or []
 
 
-def _dependency_error(app: Any, part: Part) -> ChordError:
-    cause = cause_of(app, part)
+def _dependency_error(app: Any, chord: Chord, part: Part) -> ChordError:
+    """The error is as final as any member's, in case a workflow has called the chord."""
+    cause = error_of_call(app, chord, part)
     what = f": {REVOKED_TOO_LATE}" if part.reason == REVOKED_TOO_LATE else f" raised {cause!r}"
     error = ChordError(f"Dependency {part.task_id}{what}")
     error.__cause__ = cause
+    if finality := finality_of(cause):
+        vars(error)[FINALITY] = finality.value
     return error
 
 

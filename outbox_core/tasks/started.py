@@ -20,17 +20,22 @@ class Call(Generic[_T_co]):
 
     name: str
     """The name of its step."""
-    id: str
-    """The id of its task, group, or chain's last task."""
 
     def __init__(self, step: StoredStep, get: Callable[..., Any], revoke: Callable[..., Any]) -> None:
         self.name = step.name
-        self.id = step.started_id
+        self._id = step.started_id
+        self._is_id_used = False
         self._key = step.key
         self._get = get
         self._revoke = revoke
 
     # In an async task, the type's argument is a coroutine. `Call[Any]` would match that too, so `Never` catches it.
+    @property
+    def id(self) -> str:
+        """The id of its task, group, or chain's last task."""
+        self._is_id_used = True
+        return self._id
+
     @overload
     def get(self, propagate: Literal[True] = True) -> _T_co: ...  # type: ignore[overload-overlap]
     @overload

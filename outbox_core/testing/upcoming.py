@@ -46,9 +46,10 @@ def call_times(outbox: LocalOutbox, after: datetime | None, unless_held: Contain
 
 
 def undo_times(outbox: LocalOutbox, now: datetime) -> list[datetime]:
-    """Return the next deadline of a call that has an undo, which also applies after the call has failed."""
+    """Return the next deadline of a call that has an undo, or that has kept it after failing."""
     with outbox.twin.storage.lock:
-        return _first(one.deadline_at for one in _effects_after(outbox, DEADLINE_AT, {"has_undo": True}, now))
+        query = {"$or": [{"has_undo": True}, {"state": "failed"}]}
+        return _first(one.deadline_at for one in _effects_after(outbox, DEADLINE_AT, query, now))
 
 
 def _first(times: Iterable[datetime | None]) -> list[datetime]:

@@ -187,11 +187,11 @@ class _Steps:
     def _started(self, step: StoredStep) -> Call[Any]:
         table = self._log.table
         table.calls[step.key] = Call(step, self._get, self._revoke)
-        table.open_calls[step.key] = None
+        table.open_calls[step.key] = False
         return table.calls[step.key]
 
     def _collect(self, key: StepKey, method: str, **options: object) -> None:
-        """Note that the task awaits or revokes a started call, so that its end does not wait for that."""
+        """Check a use of a started call, and note it for the end of the task; see `await_open_calls`."""
         log, attempt = self._log, current_attempt.get()
         what = f"{method} of call {step_label(*key)!r}"
         with _never_retried():
@@ -205,7 +205,10 @@ class _Steps:
         except InvalidInputError as error:
             log.gate.refuse(error)
             raise
-        log.table.open_calls.pop(key, None)
+        if method == "get":
+            log.table.open_calls.pop(key, None)
+        elif key in log.table.open_calls:
+            log.table.open_calls[key] = True
 
     def _revoke(self, key: StepKey, *, terminate: bool) -> Any:
         self._collect(key, "revoke", terminate=terminate)
@@ -219,19 +222,25 @@ class _Steps:
         calls = []
         with _never_retried():
             for one in given if isinstance(given, Iterable) and not isinstance(given, str | ResultBase) else [given]:
-                if not isinstance(one, Call | ResultBase):
-                    names[require_name(one, "a signal's name")] = None
-                elif isinstance(one, Call) and self._log.table.calls.get(key := one._key) is one:  # noqa: SLF001 - not for applications
-                    calls.append(key)
+                if isinstance(one, Call | ResultBase):
+                    calls.append(self._key_of(one, step_name))
                 else:
-                    raise InvalidInputError(
-                        f"step {step_name!r}: receive takes only calls from this run's `step.start`"
-                    )
+                    names[require_name(one, "a signal's name")] = None
             if not (names or calls):
                 raise InvalidInputError(f"step {step_name!r}: receive needs at least one signal name or call")
             if close and timeout is None:
                 raise InvalidInputError(f"step {step_name!r}: close=True needs a timeout, at which the inbox is closed")
         return tuple(names), calls
+
+    def _key_of(self, call: Any, step_name: str) -> StepKey:
+        known = self._log.table.calls
+        if isinstance(call, Call):
+            key = call._key  # noqa: SLF001 - not for applications
+            if isinstance(self._log, EagerLog):  # In a task that is called as a function, each `self.step` is new.
+                call = known.setdefault(key, call)
+            if known.get(key) is call:
+                return key
+        raise InvalidInputError(f"step {step_name!r}: receive takes only calls from this run's `step.start`")
 
     def _entered(self, name: str, kind: StepKind, given: Given | None = None) -> AbstractContextManager[StoredStep]:
         key, arguments = self._numbered(name, kind, given)
@@ -397,7 +406,7 @@ class AsyncSteps(_Steps):
         """Like `Steps.receive`."""
         names, calls = self._sources(name, signal_names, timeout, close=close)
         receive = partial(waits.receive, names=names, timeout=timeout, close=close, calls=calls)
-        return self._tracked(name, StepKind.RECEIVE, partial(self._after_yielding, receive))
+        return self._tracked(name, StepKind.RECEIVE, partial(self._after_yielding, receive, only_looks=timeout == 0))
 
     def reply(self, signal: Signal | Id, /, value: object = None, *, error: str | None = None) -> Awaited:
         """Like `Steps.reply`."""
@@ -498,10 +507,13 @@ class AsyncSteps(_Steps):
         await self._in_thread(transactions.after_transaction, log, step)
         return await self._in_thread(log.result, step) if step.chunked_size else log.result(step)
 
-    async def _after_yielding(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:
+    async def _after_yielding(
+        self, function: Callable[..., Any], step: StoredStep, *args: Any, only_looks: bool = False
+    ) -> Any:
         """Yield first, so that an overlapping wait is refused. Awaiting a thread that has finished may not yield."""
         await asyncio.sleep(0)
-        check_timers(self._log, step)
+        if not only_looks:
+            check_timers(self._log, step)
         return await self._unless_ended(function, step, *args)
 
     async def _unless_ended(self, function: Callable[..., Any], step: StoredStep, *args: Any) -> Any:

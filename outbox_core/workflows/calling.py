@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from kombu.utils.uuid import uuid
@@ -15,11 +15,15 @@ from outbox_core.engine.model.awaited import left_by_failed
 from outbox_core.engine.model.causes import current_cause
 from outbox_core.engine.model.effect import id_taken
 from outbox_core.engine.model.outcomes import Postponed, Suspended
+from outbox_core.engine.model.states import State
 from outbox_core.engine.run.running import assigned, current_tenant
 from outbox_core.engine.workflows.chords import task_ids
 from outbox_core.engine.workflows.steps import StepKind, Wait, wait_target
+from outbox_core.engine.workflows.store.reruns import reports_to
+from outbox_core.engine.workflows.store.undos import is_undone_if_cancelled
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
+from outbox_core.tasks.current import current_step
 from outbox_core.tasks.results import task_results
 from outbox_core.tasks.revoking.stopping import revoke_tasks
 from outbox_core.tasks.sending.watches import watch_of
@@ -33,6 +37,7 @@ from outbox_core.workflows.transactions import transact
 from outbox_core.workflows.waits import FOREVER
 
 if TYPE_CHECKING:
+    from outbox_core.engine.store.effects import MongoEffectStore
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.workflows.log import StepLog
@@ -87,25 +92,52 @@ def get(log: StepLog | EagerLog, step: StoredStep, *, propagate: bool) -> Any:
     return log.result(step, propagate=propagate)
 
 
-def await_open_calls(log: StepLog) -> None:
-    """Before a task ends, wait for each call that it has neither awaited nor revoked, and raise that call's error."""
-    open_calls, gate = log.table.open_calls, log.gate
-    while open_calls and not (gate.stopped or gate.refusal or gate.is_closed):
-        key = next(iter(open_calls))
-        del open_calls[key]
-        with log.entered(key, StepKind.CALL, NO_ARGUMENTS) as step:
-            if not step.value:
-                get(log, step, propagate=True)
+def await_open_calls(log: StepLog, *, is_replaced: bool = False) -> None:
+    """Before a task ends, wait for each call that it has neither awaited nor revoked, and raise that call's error.
+
+    It also waits for the revoked ones if it would otherwise pass on a key or its undos while they still work.
+    """
+    table, gate = log.table, log.gate
+    while table.open_calls and not (gate.stopped or gate.refusal or gate.is_closed):
+        key = next(iter(table.open_calls))
+        is_revoked = table.open_calls.pop(key)
+        passes_on = log.run.held_keys or (is_replaced and log.undos.has_any)
+        if not is_revoked or table.path.is_expected(*key) or (passes_on and _may_still_work(log, table.steps[key])):
+            with log.entered(key, StepKind.CALL, NO_ARGUMENTS) as step:
+                if not (step.value or (is_revoked and step.error)):
+                    get(log, step, propagate=True)
+
+
+def _may_still_work(log: StepLog, revoked: StoredStep) -> bool:
+    """A revoked task that only waits will be dropped, which takes long if its queue has no free worker."""
+    if revoked.has_result:
+        return False
+    tasks = log.writer.patiently(partial(log.run.store.effects.relatives, revoked.children))
+    return any(one.state == State.CLAIMED or one.has_undo or one.undone_by or one.dependent_tasks for one in tasks)
 
 
 def revoke(log: StepLog | EagerLog, key: StepKey, *, terminate: bool) -> None:
-    """Revoke the tasks of a started call. A call that has succeeded lists none."""
-    if not isinstance(log, EagerLog):
-        store, run, task_ids = outbox_of(log.task).store, log.run, log.table.steps[key].children
-        left = log.writer.patiently(partial(left_by_failed, run.store.effects.relatives, task_ids))
-        log.writer.patiently(
-            partial(revoke_tasks, store, run.runtime, [*task_ids, *left], run.effect.tenant_id, terminate=terminate)
-        )
+    """Revoke the tasks of a started call. This is the function of a step. A call that has succeeded lists no tasks."""
+    if isinstance(log, EagerLog):
+        return
+    run, step = log.run, log.table.steps[key]
+    task_ids = log.writer.patiently(partial(_tasks_to_revoke, run.store.effects, step))
+    if step.error and not task_ids and (running := current_step.get()):
+        log.failures.idle_revocations[key] = running[1].key
+    store, tenant_id = outbox_of(log.task).store, run.effect.tenant_id
+    log.writer.patiently(partial(revoke_tasks, store, run.runtime, task_ids, tenant_id, terminate=terminate))
+
+
+def _tasks_to_revoke(effects: MongoEffectStore, step: StoredStep) -> list[str]:
+    """Return the ids of a call's own tasks, and of those that its failed ones have left running, if any can stop."""
+    stored = effects.relatives(step.children) if step.children else ()
+    read_head = cache(effects.chord_head)
+    others = {one.task_id for one in stored if not reports_to(read_head, one.members, step.chord_id)}
+    own = [task_id for task_id in step.children if task_id not in others]
+    has_failed = step.has_result or any(one.has_failed or one.is_continued for one in stored)
+    left = left_by_failed(effects.relatives, own) if has_failed else []
+    has_undos = any(is_undone_if_cancelled(one) or one.is_unfinished for one in stored if one.task_id not in others)
+    return [*own, *left] if left or has_undos or not step.has_result else []
 
 
 def _start_alone(log: StepLog | EagerLog, step: StoredStep, signature: Any, *, propagate: bool) -> Any:
@@ -168,6 +200,11 @@ def _stored_call(log: StepLog, step: StoredStep, signature: Any, *, waits: bool)
             replay = "" if failed.replay == log.table.workflow.replay else log.table.workflow.replay
             waiting = restart_call(log.run, failed, signature, transaction, replay)
         if waiting is None:
+            if failed is not None and failed.is_id_used:
+                raise InvalidInputError(
+                    f"step {step.label!r} would start its call again with a new id, but the task has used the old one; "
+                    "retry with --from-step at this step, or catch the call's error and start another"
+                )
             waiting = start_call(log.task, log.run, step, signature)
             log.writer.require_room(waiting)
         if waits:

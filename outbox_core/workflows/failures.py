@@ -50,6 +50,8 @@ class StepFailures:
         """The failed steps that the next flush stores as caught."""
         self.returned: dict[StepKey, StoredStep] = {}
         """The started calls whose errors this run has replaced by values, as they were before."""
+        self.idle_revocations: dict[StepKey, StepKey] = {}
+        """For each call that had failed already, the step that has revoked it to no effect, as in a `finally` block."""
         self.order = StepsAfterErrors(self.errors)
         self._handlers: dict[StepKey, list[StepKey]] = defaultdict(list)
         """The steps that have begun while the task was handling each step's failure."""
@@ -88,8 +90,12 @@ class StepFailures:
 
     def handler_of(self, failed: StoredStep) -> str:
         """Return the label of a step that has done work because of a failure, or "". A wait does none."""
-        handlers = (self._table.steps.get(key) for key in self._handlers[failed.key])
-        return next((step.label for step in handlers if step is not None and step.has_worked), "")
+        return next((step.label for step in self.with_work(self._handlers[failed.key])), "")
+
+    def with_work(self, keys: Iterable[StepKey]) -> Iterator[StoredStep]:
+        """Yield those of the steps that have done work."""
+        steps = (self._table.steps.get(key) for key in keys if key not in self.idle_revocations.values())
+        return (step for step in steps if step is not None and step.has_worked)
 
     def inside(self, error: object) -> Iterator[tuple[Exception, StoredStep]]:
         """Yield the errors of steps that an exception stands for, each with its step."""
@@ -132,8 +138,8 @@ class HandledErrors:
 
     def done_after(self, error: BaseException) -> tuple[str, ...]:
         """Return the names of the steps that have finished after an error, except those that `allow` exempts."""
-        steps = (self._table.steps.get(key) for key in self._failures.order.begun_after(error))
-        names = (step.name for step in steps if step and step.has_worked and not self.is_harmless(step.name))
+        steps = self._failures.with_work(self._failures.order.begun_after(error))
+        names = (step.name for step in steps if not self.is_harmless(step.name))
         return tuple(dict.fromkeys([*self._earlier_handlers, *names]))
 
     def is_harmless(self, name: str) -> bool:

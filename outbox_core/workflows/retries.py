@@ -259,15 +259,17 @@ class Retries:
         failed = [step for step in failed if not self._keeps_error(step, ending)]
         if self._handled.done_after(ending):  # Those steps rest on what `get(propagate=False)` has returned.
             failed = [step for step in failed if table.steps[step.key].error]
-        # No retry may run a call that the task has withdrawn.
-        failed = [step for step in failed if not (step.started_id and (revoking_step(*step.key), 1) in table.steps)]
+        idle = self._failures.idle_revocations
+        failed = [step for step in failed if step.key in idle or not self._is_withdrawn(step)]
         if among is not None:
             failed = [step for step in failed if step.key in among]
         for step in failed:
             handled_by = self._failures.handler_of(step)
             aside = replace(step, caught=False, replay=table.workflow.replay, handled_by=handled_by, pages=())
             if step.started_id:
-                aside = replace(aside, position=table.positions[step.key])
+                call = table.calls.get(step.key)
+                is_id_used = step.is_id_used or (call is not None and call._is_id_used)  # noqa: SLF001 - not for applications
+                aside = replace(aside, position=table.positions[step.key], is_id_used=is_id_used)
             if step.succeeded:
                 table.set_aside[step.key] = aside
             elif step.chord_id or handled_by:
@@ -275,9 +277,14 @@ class Retries:
                 claim_id = self._run.claim_id if may_continue else ""
                 table.set_aside[step.key] = replace(aside, error="", ended_claim=claim_id)
         if failed:
-            positions = tuple(table.positions[step.key] for step in failed if step.key in table.positions)
+            keys = [*(step.key for step in failed), *(idle[step.key] for step in failed if step.key in idle)]
+            positions = tuple(table.positions[key] for key in keys if key in table.positions)
             pages = ranges_without(table.in_document, positions)
             self._run.remove_steps(FailedSteps(positions, tuple(table.set_aside.values()), pages))
+
+    def _is_withdrawn(self, step: StoredStep) -> bool:
+        """Return whether the task has revoked a started call, which no retry may then run."""
+        return bool(step.started_id) and (revoking_step(*step.key), 1) in self._table.steps
 
     # Final errors
 

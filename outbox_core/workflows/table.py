@@ -100,8 +100,8 @@ class StepTable:
         self._unread = {at: signal for at, signal in sorted(workflow.signals.items()) if at not in taken}
         self.calls: dict[StepKey, Call[Any]] = {}
         """The calls that `start` has returned in this run. `Call.get` enters such a step again."""
-        self.open_calls: dict[StepKey, None] = {}
-        """Those that the task has neither awaited nor revoked, in order."""
+        self.open_calls: dict[StepKey, bool] = {}
+        """Those that the task has not awaited, in order, and whether it has revoked each."""
         self.open_until: dict[StepKey, datetime] = {}
         """For started calls without a result, a time before which each is known not to have ended."""
         self.passed = 0

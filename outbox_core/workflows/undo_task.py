@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from celery.canvas import signature
 
 from outbox_core.common.tags import read_tags
-from outbox_core.engine.model.awaited import awaited_tasks, has_undos_to_end
+from outbox_core.engine.model.awaited import awaited_tasks, has_undos_to_end, left_by_failed
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED, DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.run.running import assigned
@@ -83,10 +83,11 @@ def _call_all(self: Any, run: ClaimedTask, task: StoredEffect, stored: Workflow)
 
 def _await_called_tasks(self: Any, run: ClaimedTask, task: StoredEffect) -> None:
     """Retry until they have ended. A task that has failed has not revoked those that it was waiting for."""
-    awaited = run.store.effects.relatives(task.dependent_tasks) if task.dependent_tasks else ()
+    task_ids = [*task.dependent_tasks, *left_by_failed(run.store.effects.relatives, task.started_ids)]
+    awaited = run.store.effects.relatives(task_ids) if task_ids else ()
     stopped = {one.task_id for one in awaited if one.is_revoked or not (one.is_unfinished or one.is_continued)}
-    if not stopped.issuperset(task.dependent_tasks):
-        revoke_tasks(self.app.outbox.store, run.runtime, task.dependent_tasks, task.tenant_id)
+    if not stopped.issuperset(task_ids):
+        revoke_tasks(self.app.outbox.store, run.runtime, task_ids, task.tenant_id)
     if not have_calls_ended(run, task):
         _check_again(self, run, task)
 

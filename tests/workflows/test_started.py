@@ -177,6 +177,13 @@ def test_an_eager_workflow_runs_each_call_in_place(order):
     assert order.task.apply().get() == ("a", "b is down")
 
 
+def test_a_workflow_that_is_called_as_a_function_can_receive_its_calls(order):
+    def first(task):
+        return task.step.receive("first", [task.step.start("job", order.job(what)) for what in "ab"]).get()
+
+    assert order.flows.flow(first)() == "a"
+
+
 # Results and errors
 
 
@@ -308,7 +315,114 @@ def test_a_call_that_is_revoked_with_its_running_workflow_stays_open_for_a_retry
     assert not order.row.steps["0"].has_result
 
 
+def test_an_undo_stops_the_call_that_a_failed_called_task_has_left_running(order):
+    def middle(task):
+        task.step.start("job", order.job("a", 7_200))
+        raise OSError
+
+    def code(step):
+        step.add_undo("middle", order.quick("undo").set(immutable=True))
+        step.call("middle", signature)
+
+    signature = order.flows.flow(middle).s()
+    order.run(code, 60)
+    assert order.done == ["undo"]
+    order.after("3h")
+    assert order.done == ["undo"]
+
+
+@pytest.mark.parametrize("stop", ["revoke", "deadline"])
+def test_stopping_a_failed_workflow_stops_its_open_calls(order, stop):
+    def code(step):
+        step.start("job", order.job("a", 1_800))
+        raise OSError
+
+    order.release(code)
+    order.task.apply_async(task_id="one", **({"deadline": "10m"} if stop == "deadline" else {}))
+    order.after(60)
+    if stop == "revoke":
+        order.outbox.revoke("one")
+    order.after()
+    assert order.done == []
+
+
+@pytest.mark.parametrize("is_called", [False, True])
+def test_revoke_leaves_another_call_that_has_the_id(order, is_called):
+    taken = order.job("other").set(task_id="taken")
+    (order.flows.flow(lambda task: task.step.call("job", taken)).s() if is_called else taken).delay()
+    order.flows.work()
+    order.run(lambda step: step.start("job", order.job("a").set(task_id="taken")).revoke())
+    assert order.done == ["other"]
+
+
+@pytest.mark.parametrize("kept", ["key", "undos", "nothing"])
+def test_the_end_waits_for_a_revoked_call_only_to_keep_its_key_or_its_undos(timed, kit, kept):
+    order = Order(timed, kit, **({"ordering_key": lambda: "key"} if kept == "key" else {}))
+
+    def rent(task):
+        task.step.add_undo("rent", order.job("undo", 600).set(immutable=True))
+        task.step.sleep("work", "1d")
+
+    def code(step):
+        if kept == "undos":
+            step.add_undo("rent", order.quick("own undo").set(immutable=True))
+        call = step.start("rent", signature)
+        step.sleep("first", 1)
+        call.revoke()
+        raise order.task.replace(order.quick("next"))
+
+    signature = order.flows.flow(rent).s()
+    assert order.run(code) == "next"
+    assert order.done == (["next", "undo"] if kept == "nothing" else ["undo", "next"])
+
+
+def test_a_workflow_with_a_key_does_not_wait_for_a_revoked_call_that_has_not_begun(timed, kit):
+    order = Order(timed, kit, ordering_key=lambda: "key")
+    order.start(lambda step: step.start("job", order.quick("a").set(queue="unused")).revoke())
+    assert (order.state, order.row.document["claims"]) == ("succeeded", 1)
+
+
 # Retries
+
+
+def test_revoking_a_call_that_has_failed_does_not_prevent_its_retry(timed, kit):
+    order = Order(timed, kit, autoretry_for=(OSError,), default_retry_delay=600)
+
+    def code(step):
+        call = step.start("job", order.job("a") | order.quick("b"))
+        try:
+            return call.get()
+        finally:
+            call.revoke()
+
+    order.broken.add("a")
+    order.run(code, 300)
+    order.broken.clear()
+    assert (order.after(), order.done) == ("b", ["a", "b"])
+
+
+@pytest.mark.parametrize("uses_id", [False, True])
+def test_an_undone_call_starts_again_unless_the_task_has_used_its_id(timed, kit, uses_id):
+    order = Order(timed, kit, autoretry_for=(Exception,), default_retry_delay=600)
+
+    def rent(task):
+        task.step.add_undo("rent", order.quick("undo").set(immutable=True))
+        return task.step.run("rent", order.flows.do, "a")
+
+    def code(step):
+        call = step.start("rent", signature)
+        step.run("save", str, uses_id and call.id)
+        return call.get()
+
+    signature = order.flows.flow(rent).s()
+    order.broken.add("a")
+    order.run(code, 300)
+    order.broken.clear()
+    result = order.after()
+    if uses_id:
+        assert "has used the old one" in str(result)
+        order.change("retry", from_step="rent")
+    assert (order.after(), order.done) == ("a", ["undo", "a"])
 
 
 def booking(order):

@@ -39,6 +39,10 @@ async def wait(awaitable):
     return done.pop().result()
 
 
+async def as_completed(awaitable):
+    return [await one for one in asyncio.as_completed([awaitable], timeout=60)]
+
+
 async def earlier_task(awaitable):
     return await timeout(asyncio.create_task(awaitable))
 
@@ -75,7 +79,7 @@ async def move_on_after(awaitable):
         return await awaitable
 
 
-TIMERS = [timeout, timeout_at, wait_for, wait, fail_after, move_on_after]
+TIMERS = [timeout, timeout_at, wait_for, wait, as_completed, fail_after, move_on_after]
 TIMERS += [earlier_task, gathered, shielded, busy_group, gathered_group]
 
 
@@ -88,6 +92,11 @@ def test_wait_in_timeout_fires_even_if_it_is_caught(service, timer):
     service.start(code)
     assert service.state == "failed"
     assert all(part in service.error for part in (KEY, "timeout=", "receive"))
+
+
+def test_a_receive_that_only_looks_is_allowed(service):
+    service.start(lambda step: timeout(step.receive("look", "paid", timeout=0)))
+    assert service.state == "succeeded"
 
 
 @pytest.mark.parametrize("kind", ["sleep", "receive", "call", "get"])

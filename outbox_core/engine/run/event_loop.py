@@ -28,7 +28,7 @@ from outbox_core.common.times import real_monotonic
 from outbox_core.common.user_code import reraise_shutdown, stops_greenlet
 from outbox_core.engine.model.cancellation import Cancellation, current_cancellation
 from outbox_core.engine.run.branches import Branches, current_branches
-from outbox_core.engine.run.timers import TIMEOUT_CALLBACKS
+from outbox_core.engine.run.timers import AS_COMPLETED, TIMEOUT_CALLBACKS
 from outbox_core.errors import BotOverstayedError, InvalidInputError, RunCancelledError
 
 if TYPE_CHECKING:
@@ -131,9 +131,9 @@ def _create_task(factory: Any, loop: asyncio.AbstractEventLoop, coroutine: Any, 
 def _schedule(original: Callable[..., Any], /, *args: object, **options: object) -> object:
     """Call `call_at` or `call_later`, and record a timeout. In uvloop, one that is due at once has no `when`."""
     handle = original(*args, **options)
-    is_timeout = len(args) > 1 and getattr(args[1], "__qualname__", "") in TIMEOUT_CALLBACKS
-    if is_timeout and hasattr(handle, "when") and (branches := current_branches.get()) is not None:
-        branches.add_timeout(handle)
+    name = getattr(args[1], "__qualname__", "") if len(args) > 1 else ""
+    if name in TIMEOUT_CALLBACKS and hasattr(handle, "when") and (branches := current_branches.get()) is not None:
+        branches.add_timeout(handle, limits_children=name in AS_COMPLETED)
     return handle
 
 

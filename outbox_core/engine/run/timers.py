@@ -11,8 +11,11 @@ from weakref import WeakKeyDictionary, WeakSet
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-TIMEOUT_CALLBACKS = frozenset({"Timeout._on_timeout", "_release_waiter", "CancelScope._timeout"})
-"""What `asyncio.timeout` (or `async_timeout`), `asyncio.wait` and AnyIO schedule. `wait_for` uses the first two."""
+AS_COMPLETED = frozenset({"as_completed.<locals>._on_timeout", "_AsCompletedIterator._handle_timeout"})
+"""What `asyncio.as_completed` schedules, after it has created its tasks."""
+
+TIMEOUT_CALLBACKS = frozenset({"Timeout._on_timeout", "_release_waiter", "CancelScope._timeout", *AS_COMPLETED})
+"""Also what `asyncio.timeout`, `async_timeout`, `asyncio.wait`, `wait_for` and AnyIO schedule."""
 
 
 class _Timer(NamedTuple):
@@ -27,9 +30,9 @@ class Timers:
     def __init__(self) -> None:
         self._timers: WeakKeyDictionary[asyncio.Future[Any], list[_Timer]] = WeakKeyDictionary()
 
-    def add(self, task: asyncio.Task[Any], handle: asyncio.TimerHandle) -> None:
-        """Note a timeout of a task, and forget those that have ended."""
-        self._timers[task] = [*self._pending(task), _Timer(handle, WeakSet())]
+    def add(self, task: asyncio.Task[Any], handle: asyncio.TimerHandle, children: Iterable[asyncio.Task[Any]]) -> None:
+        """Note a timeout of a task and of some earlier `children`, and forget those that have ended."""
+        self._timers[task] = [*self._pending(task), _Timer(handle, WeakSet(children))]
 
     def add_child(self, parent: asyncio.Task[Any], child: asyncio.Task[Any]) -> None:
         """Note that a task was created under its parent's timeouts, as in a task group."""

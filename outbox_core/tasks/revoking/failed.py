@@ -40,12 +40,12 @@ def revoke_failed(
     terminate: bool = False,
     without_undo: bool = False,
 ) -> list[Revoked]:
-    """Cancel and return those of the tasks, of one tenant or of any, that have failed and still have undos."""
+    """Cancel and return those of the tasks, of one tenant or of any, that have failed and left work to stop."""
     from outbox_core.tasks.store.results import MongoResults  # noqa: PLC0415
 
     by_tenant = defaultdict(list)
     for task in store.part(MongoResults).tasks(task_ids, tenant_id) if task_ids else ():
-        if task.has_undo and task.state != State.DONE:
+        if task.state == State.FAILED or (task.has_undo and task.state != State.DONE):
             by_tenant[task.tenant_id].append(task.task_id)
     revoked: list[Revoked] = []
     for owner, own_ids in by_tenant.items():
@@ -72,12 +72,15 @@ def cancel_failed(
     request: OperatorRequest,
     opened: OutboxTransaction,
 ) -> Sequence[StoredEffect]:
-    """Cancel and return those of the tasks that have failed and still have undos. They were read in `opened`."""
+    """Cancel and return those of the tasks that have failed, and still have undos or unfinished started calls.
+
+    They were read in `opened`.
+    """
     from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects  # noqa: PLC0415
 
     effects = tenant.part(MongoAdministeredEffects)
     transaction = opened.transaction
-    failed = list(filter(is_undone_if_cancelled, tasks))
+    failed = [task for task in tasks if is_undone_if_cancelled(task) or _has_left_calls(task)]
     if not failed:
         return ()
     effects.discard(transaction, [task.effect_id for task in failed], request)
@@ -87,6 +90,11 @@ def cancel_failed(
         stored = effects.enqueue(calls, transaction)
         opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
     return cancelled
+
+
+def _has_left_calls(task: StoredEffect) -> bool:
+    is_kept = task.state == State.FAILED and not task.undone_by
+    return is_kept and any(call.started_id for call in task.waiting_calls)
 
 
 def _revoked(task: StoredEffect) -> Revoked:

@@ -16,7 +16,7 @@ from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import DefinitiveError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from outbox_core.common.system import Entropy
     from outbox_core.common.transactions import Transaction
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.stored_queues import StoredQueue
     from outbox_core.engine.store.store import Tenant
     from outbox_core.engine.workflows.chord_writes import ChordMember
+    from outbox_core.engine.workflows.chords import ChordHead
 
 
 class Rerun:
@@ -74,7 +75,7 @@ class Rerun:
         failed = []
         replaced = []
         for task in stored:
-            if not self._reports_to(task.members, chord_id):
+            if not reports_to(self._head, task.members, chord_id):
                 continue
             if task.state != State.DONE or task.has_failed:
                 self.found_remaining = True
@@ -109,17 +110,6 @@ class Rerun:
             if call.chord_id and self._head(call.chord_id):
                 self.restart(call.chord_id, () if (call.name, call.number) in revoked else call.children, queue, cause)
 
-    def _reports_to(self, members: Iterable[ChordMember], chord_id: str) -> bool:
-        """Return whether one of a task's `members` belongs to the chord, directly or through nested chords.
-
-        This excludes an unrelated task that merely has the id of one of the call's tasks.
-        """
-        for member in members:
-            head = self._head(member.chord_id)
-            if member.chord_id == chord_id or (head is not None and self._reports_to(head.outer, chord_id)):
-                return True
-        return False
-
     def finish(self) -> list[NewTask]:
         """Store the calls that reopen the collected chords, and return them."""
         calls = []
@@ -130,6 +120,18 @@ class Rerun:
             self._store.effects.enqueue(calls, self._transaction)
         self.queues.update(call.queue for call in calls)
         return calls
+
+
+def reports_to(read_head: Callable[[str], ChordHead | None], members: Iterable[ChordMember], chord_id: str) -> bool:
+    """Return whether one of a task's `members` belongs to the chord, directly or through nested chords.
+
+    This excludes an unrelated task that merely has the id of one of the call's tasks.
+    """
+    return any(
+        member.chord_id == chord_id
+        or ((head := read_head(member.chord_id)) is not None and reports_to(read_head, head.outer, chord_id))
+        for member in members
+    )
 
 
 def _ids(rows: Iterable[StoredEffect]) -> list[str]:

@@ -259,6 +259,11 @@ def entries_of(field: str) -> dict[str, Any]:
     return {"$objectToArray": {"$cond": [{"$eq": [{"$type": f"${field}"}, "object"]}, f"${field}", {}]}}
 
 
+_IS_OPEN_CALL = {"$and": ["$$this.v.started_id", {"$not": ["$$this.v.value"]}, {"$not": ["$$this.v.error"]}]}
+HAS_OPEN_CALLS = {"$in": [True, {"$map": {"input": entries_of("steps"), "in": _IS_OPEN_CALL}}]}
+"""Whether a task has started a call that has not ended."""
+
+
 def text_of(value: str, otherwise: str) -> dict[str, Any]:
     """Return the expression for a value as a string."""
     return {"$convert": {"input": value, "to": "string", "onError": otherwise, "onNull": otherwise}}
