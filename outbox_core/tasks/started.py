@@ -29,13 +29,13 @@ class Call(Generic[_T_co]):
         self._get = get
         self._revoke = revoke
 
-    # In an async task, the type's argument is a coroutine. `Call[Any]` would match that too, so `Never` catches it.
     @property
     def id(self) -> str:
         """The id of its task, group, or chain's last task."""
         self._is_id_used = True
         return self._id
 
+    # In an async task, the type's argument is a coroutine. `Call[Any]` would match that too, so `Never` catches it.
     @overload
     def get(self, propagate: Literal[True] = True) -> _T_co: ...  # type: ignore[overload-overlap]
     @overload
