@@ -153,15 +153,6 @@ _LONG = (
     _long("CPU for that wait, relative to one after 20 such results", "large"),
     _long("CPU for a wait after 1,950 small steps, relative to one after 20", "small"),
 )
-_WINDOW = (
-    Row("Items/s, 20,000 against 2,000", "window", _figures("long/rate", "short/rate")),
-    Row("CPU ms per item, 20,000 against 2,000", "window", _figures("long/cpu", "short/cpu")),
-    Row(
-        "MongoDB commands for `start`, `receive` and `get`, against `step.call`",
-        "window",
-        _figures("started/commands", "called/commands"),
-    ),
-)
 _ENTITIES = (
     _entity("Signals/s from a sender in a loop", "signals a second from a loop", HIGHER),
     _entity("Signals/s from `outbox.batch()`", "signals a second from batches", HIGHER),
@@ -198,7 +189,6 @@ TABLES = {
     "sql": (("Workload", _OURS, _DJANGO, "Ratio"), _SQL),
     "steps": (("Workflows/s", _OURS, "DBOS", "Ratio"), _STEPS),
     "long": (("Long workflow", "Synchronous", "Async"), _LONG),
-    "window": (("Started calls", "Measured", "Baseline", "Ratio"), _WINDOW),
     "entities": (("One entity", "This release", "0.9.0", "Ratio"), _ENTITIES),
     "batches": (("No-op jobs/s", _OURS, "Other", "Ratio"), _BATCHES),
     "async": (("Coroutines of 1 s", _OURS, "Other", "Ratio"), _ASYNC),
