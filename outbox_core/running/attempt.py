@@ -137,10 +137,15 @@ class Attempt:
         """Run the task. Raises if its transaction was fenced out or its commit is unclear."""
         self._state.request = request
         self._retry.note_arguments(request)
+        spans = self.run.runtime.spans
         try:
             extend_backend(self.task.backend)
-            around = (self.task, self._around_body)
-            with assigned(current_attempt, self), assigned(around_body, around), self._failures.log.capturing():
+            with (
+                assigned(current_attempt, self),
+                assigned(around_body, (self.task, self._around_body)),
+                self._failures.log.capturing(),
+                spans.run(self.run.job, self.run.effect.name) if spans.is_on else nullcontext(),  # For the handlers.
+            ):
                 traced = tracer(request["id"], request["args"], request["kwargs"], request)
                 self.traced = traced
                 if self._outcome is None:  # `before_start` raised.
@@ -168,7 +173,7 @@ class Attempt:
         extend_backend(task.backend)
         task.request_stack.push(context)
         try:
-            with assigned(current_attempt, self):
+            with assigned(current_attempt, self), self.run.runtime.spans.run(self.run.job, self.run.effect.name):
                 try:
                     raise error
                 except type(error):

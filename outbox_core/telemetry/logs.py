@@ -89,6 +89,20 @@ def apply_format(logger: logging.Logger, log_format: str) -> None:
             handler.setFormatter(formatter_of(log_format, handler.formatter))
 
 
+def apply_structured_format(log_format: str) -> None:
+    """Set the console or JSON format on every handler that writes to a stream or a file, whoever has made it.
+
+    Other handlers, such as those that send mail, keep their formats. So do all handlers with the plain format.
+    """
+    if log_format == PLAIN:
+        return
+    for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
+        for handler in getattr(logger, "handlers", ()):  # A placeholder for a logger has none.
+            if isinstance(handler, logging.StreamHandler) and not isinstance(handler.formatter, RedactingFormatter):
+                handler.setFormatter(formatter_of(log_format))
+    configure_structlog(log_format)
+
+
 def set_up_logs(log_format: str, level: int = logging.WARNING) -> None:
     """Log to stderr unless logging is already configured. Only for the outbox's own processes."""
     escape_logs()

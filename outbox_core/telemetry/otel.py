@@ -9,6 +9,7 @@ import queue
 import threading
 import time
 from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib import metadata
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -19,25 +20,30 @@ from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from outbox_core.common.background import OutboxThread
+from outbox_core.common.ids import is_built_in
 from outbox_core.common.process import PerProcess
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.causes import only_cause
-from outbox_core.engine.model.outcomes import bounded
-from outbox_core.engine.telemetry.context import LogThrottle, Spans
+from outbox_core.engine.model.outcomes import Failed, bounded
+from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.telemetry.context import TRACE_PARENT, TRACE_STATE, LogThrottle, OpenSpan, Spans
+from outbox_core.engine.telemetry.traces import failure_of, outcome_attributes, starts_own_trace
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import ConfigurationError, RetryLater
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
-    from contextvars import Token
 
     from opentelemetry.context import Context
     from opentelemetry.sdk.trace import TracerProvider as SdkProvider
     from opentelemetry.sdk.trace.export import SpanExporter
     from opentelemetry.trace import SpanContext, TracerProvider
 
-    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.job import Job
     from outbox_core.engine.telemetry.context import Traced
+    from outbox_core.engine.workflows.steps import Signal, StoredStep
 
 _T = TypeVar("_T")
 
@@ -50,9 +56,10 @@ MAX_LINKS = 128
 MAX_CARRIER_CHARS = 512
 """A longer `traceparent` or `tracestate` is ignored."""
 
-_PARENT = "traceparent"
-_STATE = "tracestate"
 _SYSTEM = "effect_outbox"
+_QUEUE = "messaging.destination.name"
+_TASK = "outbox.task"
+_SIGNAL = "outbox.signal"
 
 _propagator = TraceContextTextMapPropagator()
 _log = logging.getLogger("outbox.traces")
@@ -70,13 +77,19 @@ class OtelSpans(Spans):
 
     Exceptions from the provider, processors and exporters are suppressed, and work continues without the span.
 
-    Besides the `messaging.*` attributes and `outbox.tenant`, a run has `outbox.effect_id`, `outbox.bot` and
-    `outbox.attempt`. A failed run records its exception's type and stored message, without a traceback. RetryLater is
-    not an error. An unreachable collector loses spans, and delays the process's exit by at most FLUSH_S.
+    A span whose work has failed records the exception's type and stored message, without a traceback. An unreachable
+    collector loses spans, and delays the process's exit by at most FLUSH_S.
     """
+
+    is_on = True
 
     def __init__(self, provider: Callable[[], TracerProvider] = trace.get_tracer_provider) -> None:
         self._provider = provider
+        self._runs: dict[Job, _Run] = {}
+
+    def carrier(self) -> Mapping[str, str]:
+        """Return the carrier of the current span."""
+        return _carrier_of(None)
 
     @contextmanager
     def append(self, tenant_id: str, events: Sequence[Traced]) -> Iterator[Mapping[str, str]]:
@@ -85,11 +98,29 @@ class OtelSpans(Spans):
             yield _carrier_of(span)
 
     @contextmanager
-    def enqueue(self, tenant_id: str, task_id: str) -> Iterator[Mapping[str, str]]:
-        """Open a producer span for a task call."""
-        attributes = _attributes("send", "enqueue", tenant_id, 1, task_id)
-        with self._span("outbox enqueue", SpanKind.PRODUCER, attributes, links=()) as span:
-            yield _carrier_of(span)
+    def enqueue(self, calls: Sequence[NewTask]) -> Iterator[Sequence[NewTask]]:
+        """Open a producer span. A call that was buffered under another span stays the child of that one."""
+        attributes = _attributes("send", "enqueue", calls[0].tenant_id, len(calls), calls[0].task_id)
+        shown = [call for call in calls if not is_built_in(call.bot_id)] or calls
+        queues = {StoredQueue.parse(call.queue).name or call.default_queue for call in shown}
+        for name, values in ((_QUEUE, queues), (_TASK, {call.bot_id for call in shown})):
+            if len(values) == 1 and all(values):
+                attributes[name] = values.pop()
+        own = {None, self.carrier().get(TRACE_PARENT)}
+        links = _links(call.trace for call in calls if call.trace.get(TRACE_PARENT) not in own)
+        with self._span("outbox enqueue", SpanKind.PRODUCER, attributes, links=links) as span:
+            carrier = _carrier_of(span)
+            yield [
+                replace(call, trace={**call.trace, **carrier}) if call.trace.get(TRACE_PARENT) in own else call
+                for call in calls
+            ]
+
+    @contextmanager
+    def signal(self, tenant_id: str, signal: Signal) -> Iterator[Signal]:
+        """Open a producer span, to which the run that takes the signal links."""
+        attributes = {**_attributes("send", "signal", tenant_id, 1, signal.signal_id), _SIGNAL: signal.name}
+        with self._span("outbox signal", SpanKind.PRODUCER, attributes, links=()) as span:
+            yield replace(signal, sender=_carrier_of(span).get(TRACE_PARENT, ""))
 
     @contextmanager
     def drain(self, tenant_id: str, events: Sequence[Traced]) -> Iterator[None]:
@@ -107,27 +138,92 @@ class OtelSpans(Spans):
         attributes = _attributes("receive", "match", tenant_id, 1, event.event_id)
         links = _current_link()
         with self._span("outbox match", SpanKind.INTERNAL, attributes, parent=parent, links=links) as span:
-            # Fall back to the event's context if no span was created.
-            carrier = _carrier_of(span) or event.trace
+            carrier = _carrier_of(span)
             yield {**carrier, **only_cause(event.trace)}
 
     @contextmanager
-    def run(self, effect: Effect, bot_id: str) -> Iterator[None]:
-        """Open a consumer span. The current span, such as a Celery task's, becomes a link rather than the parent."""
+    def job(self, job: Job, default_queue: str) -> Iterator[None]:
+        """End the spans that `run` starts in the block. An exception that ends it leaves the jobs without outcomes."""
+        members = [member for member in job.members if member not in self._runs]  # A timeout can interrupt a run.
+        self._runs |= {member: _Run(member.effect.queue.name or default_queue) for member in members}
+        interruption = None
+        try:
+            yield
+        except BaseException as error:
+            interruption = _described(error)
+            raise
+        finally:
+            for member in members:
+                if span := self._runs.pop(member).span:
+                    outcome = member.result.outcome or interruption
+                    span.end(failure_of(member.effect, outcome), outcome_attributes(outcome))
+
+    @contextmanager
+    def run(self, job: Job, name: str) -> Iterator[None]:
+        """Activate a consumer span. The current span, such as a Celery task's, is a link rather than the parent."""
+        run = self._runs.get(job)
+        if run is None:  # The code is only being checked.
+            yield
+            return
+        run.span = run.span or self._start_run(job, name, run.queue)
+        run.span.link(_current_link())
+        with run.span.current():
+            yield
+
+    def _start_run(self, job: Job, name: str, queue: str) -> _OtelSpan:
+        """Start the span of a run. That of a batch's first job covers the function, so it links to the other jobs."""
+        effect = job.effect
         attributes = {
             **_attributes("process", "run", effect.tenant_id, 1, effect.event_id),
             "outbox.effect_id": effect.effect_id,
-            "outbox.bot": bot_id,
+            "outbox.bot": name,
             "outbox.attempt": effect.attempts + 1,
         }
+        if queue:
+            attributes[_QUEUE] = queue
+        if effect.call is not None:
+            attributes |= {_TASK: name, "outbox.retries": effect.call.retries}
+        if job.others:
+            attributes["messaging.batch.message_count"] = len(job.members)
+        is_root = starts_own_trace(effect)
+        links = _links(member.effect.trace for member in (job.members if is_root else job.others))
         parent = _context_of(effect.trace) or contexts.Context()
-        links = _current_link()
-        with self._span(f"outbox run {bot_id}", SpanKind.CONSUMER, attributes, parent=parent, links=links):
-            yield
+        return self._start(f"outbox run {name}", SpanKind.CONSUMER, attributes, None if is_root else parent, links)
+
+    def step(self, job: Job, step: StoredStep, signal: Signal | None = None, *, is_root: bool = False) -> OpenSpan:
+        """Start an internal span. Its parent is the current span, or the run's in a thread that has none."""
+        run = self._runs.get(job)
+        if run is None or run.span is None:
+            return OpenSpan()
+        attributes: dict[str, str | int | float] = {
+            "outbox.step": step.label,
+            "outbox.step.kind": step.kind.value,
+            "outbox.tenant": job.effect.tenant_id,
+            "messaging.message.id": job.effect.task_id,
+            _TASK: job.effect.name,
+        }
+        links = []
+        if signal is not None:
+            waited_s = (step.at - (step.began or step.at)).total_seconds()
+            attributes |= {_SIGNAL: signal.name, "outbox.step.waited_s": waited_s}
+            links = _links([{TRACE_PARENT: signal.sender}])
+            run.span.link(links)
+        parent = None
+        if is_root:
+            links += _links([_carrier_of(run.span.span)])
+        elif run.turn or _span_context(None) is None:
+            parent = trace.set_span_in_context((run.turn or run.span).span)
+        else:
+            parent = contexts.get_current()
+        name = step.kind.value if step.kind is StepKind.REPLY else step.name  # A reply's name has its signal's id.
+        span = self._start(f"outbox step {name}", SpanKind.INTERNAL, attributes, parent, links)
+        if is_root:
+            run.turn = span
+        return span
 
     def _batch_span(
         self, operation: str, name: str, kind: SpanKind, tenant_id: str, events: Sequence[Traced]
-    ) -> AbstractContextManager[Span | None]:
+    ) -> AbstractContextManager[Span]:
         attributes = _attributes(operation, name, tenant_id, len(events), events[0].event_id if events else "")
         return self._span(f"outbox {name}", kind, attributes, links=_links(event.trace for event in events))
 
@@ -140,38 +236,88 @@ class OtelSpans(Spans):
         *,
         parent: Context | None = None,
         links: Sequence[Link],
-    ) -> Iterator[Span | None]:
-        """Activate a span and record the block's exception on it. Yield None if it cannot be started."""
-
-        def start() -> tuple[Span, Token[Context]]:
-            span = self._provider().get_tracer(NAME).start_span(name, parent, kind, attributes, links)
-            if not span.get_span_context().is_valid:  # Without a provider, older versions of the API drop the parent.
-                span = trace.NonRecordingSpan(trace.get_current_span(parent).get_span_context())
-            return span, contexts.attach(trace.set_span_in_context(span))
-
-        started = _suppress_errors(start)
-        if started is None:
-            yield None
-            return
-        span, token = started
+    ) -> Iterator[Span]:
+        """Activate a span, by default a child of the current one, and record the block's exception on it."""
+        span = self._start(name, kind, attributes, parent or contexts.get_current(), links)
+        failure = None
         try:
-            yield span
+            with span.current():
+                yield span.span
         except BaseException as error:
-            # RetryLater is not a failure.
-            if not isinstance(error, RetryLater):
-                _suppress_errors(partial(_record_error, span, error))
+            failure = None if isinstance(error, RetryLater) else _described(error)
             raise
         finally:
+            span.end(failure)
+
+    def _start(
+        self,
+        name: str,
+        kind: SpanKind,
+        attributes: Mapping[str, str | int | float],
+        parent: Context | None,
+        links: Sequence[Link],
+    ) -> _OtelSpan:
+        """Start a span, in a new trace if it has no `parent`. If that fails, the result passes on its parent."""
+        context = parent or contexts.Context()
+
+        def start() -> Span | None:
+            span = self._provider().get_tracer(NAME).start_span(name, context, kind, attributes, links)
+            # Without a provider, older versions of the API drop the parent.
+            return span if span.get_span_context().is_valid else None
+
+        span = _suppress_errors(start)
+        return _OtelSpan(span or trace.NonRecordingSpan(trace.get_current_span(context).get_span_context()))
+
+
+class _OtelSpan(OpenSpan):
+    """A span whose methods never raise."""
+
+    def __init__(self, span: Span) -> None:
+        self.span = span
+        self._linked = {span.get_span_context().span_id}
+
+    @contextmanager
+    def current(self) -> Iterator[None]:
+        token = contexts.attach(trace.set_span_in_context(self.span))
+        try:
+            yield
+        finally:
             contexts.detach(token)
-            _suppress_errors(lambda: span.end())  # noqa: PLW0108 - even the attribute lookup may raise
+
+    def link(self, links: Sequence[Link]) -> None:
+        """Add the links that it lacks, except to itself."""
+        for link in links:
+            if link.context.span_id not in self._linked and len(self._linked) <= MAX_LINKS:
+                self._linked.add(link.context.span_id)
+                _suppress_errors(partial(self.span.add_link, link.context))
+
+    def end(self, failure: Failed | None, attributes: Mapping[str, str] | None = None) -> None:
+        _suppress_errors(partial(self._describe, failure, attributes or {}))
+        _suppress_errors(self.span.end)
+
+    def _describe(self, failure: Failed | None, attributes: Mapping[str, str]) -> None:
+        self.span.set_attributes(attributes)
+        if failure is not None:
+            kind = failure.error_class
+            message = failure.error.removeprefix(f"{kind}: ")
+            self.span.set_status(Status(StatusCode.ERROR, kind))
+            self.span.set_attribute("error.type", kind)
+            self.span.add_event("exception", {"exception.type": kind, "exception.message": bounded(message)})
 
 
-def _record_error(span: Span, error: BaseException) -> None:
-    """Record the error's type and its truncated, redacted message, without a traceback."""
-    kind = type(error).__name__
-    span.set_status(Status(StatusCode.ERROR, kind))
-    span.set_attribute("error.type", kind)
-    span.add_event("exception", {"exception.type": kind, "exception.message": bounded(str(error))})
+@dataclass
+class _Run:
+    """What is traced of one job."""
+
+    queue: str
+    span: _OtelSpan | None = None
+    """Its span, once its code has begun."""
+    turn: _OtelSpan | None = None
+    """The parent of its steps, if they have left the trace of `span`."""
+
+
+def _described(error: BaseException) -> Failed:
+    return Failed(_suppress_errors(partial(str, error)) or "", error_class=type(error).__name__)
 
 
 def _attributes(operation: str, name: str, tenant_id: str, count: int, event_id: str) -> dict[str, str | int]:
@@ -187,13 +333,13 @@ def _attributes(operation: str, name: str, tenant_id: str, count: int, event_id:
 
 def _context_of(carrier: Mapping[str, str]) -> Context | None:
     """Extract a carrier's context, or return None if it is not in W3C format."""
-    parent = carrier.get(_PARENT)
-    state = carrier.get(_STATE)
+    parent = carrier.get(TRACE_PARENT)
+    state = carrier.get(TRACE_STATE)
     if not isinstance(parent, str) or len(parent) > MAX_CARRIER_CHARS:
         return None
-    headers = {_PARENT: parent}
+    headers = {TRACE_PARENT: parent}
     if isinstance(state, str) and len(state) <= MAX_CARRIER_CHARS:
-        headers[_STATE] = state
+        headers[TRACE_STATE] = state
     context = _suppress_errors(lambda: _propagator.extract(headers, contexts.Context()))
     return context if context and _span_context(context) is not None else None
 
@@ -209,12 +355,12 @@ def _carrier_of(span: Span | None) -> dict[str, str]:
     carrier: dict[str, str] = {}
     context = None if span is None else trace.set_span_in_context(span)
     _suppress_errors(lambda: _propagator.inject(carrier, context))
-    if len(carrier.get(_STATE, "")) > MAX_CARRIER_CHARS:
-        del carrier[_STATE]
+    if len(carrier.get(TRACE_STATE, "")) > MAX_CARRIER_CHARS:
+        del carrier[TRACE_STATE]
     return carrier
 
 
-def _links(carriers: Iterator[Mapping[str, str]]) -> list[Link]:
+def _links(carriers: Iterable[Mapping[str, str]]) -> list[Link]:
     """Return one link per distinct context, up to MAX_LINKS."""
     found: dict[tuple[int, int], Link] = {}
     for carrier in carriers:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
@@ -21,7 +21,7 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.engine.run.event_loop import in_event_loop
-from outbox_core.engine.run.running import assigned
+from outbox_core.engine.telemetry.context import logged_step
 from outbox_core.engine.workflows.paths import place_of_step
 from outbox_core.engine.workflows.steps import (
     BODY,
@@ -49,6 +49,7 @@ from outbox_core.workflows.path import RunPath
 from outbox_core.workflows.path_checks import PathChecks
 from outbox_core.workflows.progress import Progress
 from outbox_core.workflows.retries import Retries
+from outbox_core.workflows.spans import StepSpans
 from outbox_core.workflows.table import StepTable, stored_kind
 from outbox_core.workflows.time_limit import repairing_connections, with_time_limit
 from outbox_core.workflows.turns import Turn
@@ -65,6 +66,8 @@ if TYPE_CHECKING:
     from outbox_core.tasks.output.writing import RunOutput
     from outbox_core.tasks.values.hashing import Arguments, Given
     from outbox_core.workflows.sent import SentCalls
+
+_UNTRACED = nullcontext()
 
 
 def _as_started(step: StoredStep) -> StoredStep:
@@ -127,6 +130,7 @@ class StepLog:
         self.branch_order = BranchOrder(gate, table, self.path_checks)
         self.lingering = Lingering(run, gate, table, self.writer)
         self.turn = Turn(run, gate, path)
+        self._spans = StepSpans(run, table, failures) if run.runtime.spans.is_on else None
 
     # Beginning and ending a step
 
@@ -178,7 +182,11 @@ class StepLog:
                 raise
             gate.in_progress.append(kind)
         try:
-            yield step
+            if self._spans is None:
+                yield step
+            else:
+                with self._spans.around(step):
+                    yield step
         except BaseException as error:
             if failed := next((one for failure, one in self.failures.errors if failure is error), None):
                 self._note_ended(failed)
@@ -305,14 +313,17 @@ class StepLog:
         Its calls leave a batch that the task has opened, which could be stored after the step.
         """
         own = self.table.options.get(step.key)
+        label = step.label
         try:
-            with (
-                repairing_connections(own.soft_time_limit if own else None, self.run.runtime.clock),
-                assigned(current_step, (self, step)),
-                assigned(current_batch, None),
-                self.output.inside(step.label),
-            ):
-                yield
+            with repairing_connections(own.soft_time_limit if own else None, self.run.runtime.clock):
+                tokens = current_step.set((self, step)), current_batch.set(None), logged_step.set(label)
+                try:
+                    with self.output.inside(label), self._spans.inside(step) if self._spans else _UNTRACED:
+                        yield
+                finally:  # Every step comes here, and `assigned` would make three calls for each variable.
+                    current_step.reset(tokens[0])
+                    current_batch.reset(tokens[1])
+                    logged_step.reset(tokens[2])
         except Exception as error:
             self.retries.note_failure(step, error)
             raise

@@ -7,7 +7,9 @@ from celery import signals
 from outbox_core import install
 
 _SIGNALS = (
+    signals.after_setup_task_logger,
     signals.beat_init,
+    signals.celeryd_after_setup,
     signals.worker_init,
     signals.worker_process_init,
     signals.worker_process_shutdown,

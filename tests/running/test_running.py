@@ -163,7 +163,7 @@ def test_a_run_continues_the_trace_of_its_call(app, echo, work):
     (echo.s() | echo.s()).delay()
     work()
     spans = exporter.get_finished_spans()
-    assert sorted(span.name for span in spans) == ["outbox enqueue"] * 2 + ["outbox run echo"] * 2
+    assert sorted(span.name for span in spans) == ["outbox enqueue"] + ["outbox run echo"] * 2
     assert len({span.context.trace_id for span in spans}) == 1
 
 

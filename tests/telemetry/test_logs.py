@@ -10,10 +10,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import structlog
+from celery import Celery, signals
 
 from outbox_core import log_context
 from outbox_core.boards.api import Boards
@@ -23,10 +25,12 @@ from outbox_core.events.append import append_events
 from outbox_core.observers.consumers import Start
 from outbox_core.observers.observers import Observer
 from outbox_core.observers.poll import observe_lifecycle
+from outbox_core.settings import Settings
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
 from outbox_core.telemetry.logs import apply_format, configure_structlog, formatter_of, set_up_logs
+from tests.harness.apps import installed
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.lifecycle import register
@@ -180,6 +184,24 @@ def test_applying_a_log_format_twice_changes_nothing() -> None:
     apply_format(other, "json")
     other.warning("once")
     assert json.loads(stream.getvalue())["event"] == "once"
+
+
+@pytest.mark.usefixtures("no_structlog")
+@pytest.mark.parametrize("log_format", ["plain", "json"])
+@pytest.mark.parametrize("signal", ["after_setup_task_logger", "celeryd_after_setup"])
+def test_an_app_that_calls_install_gets_the_format_on_its_own_streams(log_format, signal, monkeypatch) -> None:
+    root, own = lonely("root"), lonely("shop")
+    own.addHandler(logging.StreamHandler(stream := io.StringIO()))
+    own.addHandler(mail := logging.NullHandler())
+    root.manager = SimpleNamespace(loggerDict={"shop": own, "parent": logging.PlaceHolder(own)})
+    sent = getattr(signals, signal)
+    monkeypatch.setattr(sent, "receivers", [])
+    with installed(Celery(set_as_current=False), Settings(log_format=log_format)), monkeypatch.context() as patch:
+        patch.setattr(logging, "root", root)
+        sent.send(sender=None)
+    own.warning("charged")
+    line = stream.getvalue().strip()
+    assert (line if log_format == "plain" else json.loads(line)["event"], mail.formatter) == ("charged", None)
 
 
 @pytest.mark.usefixtures("no_structlog")

@@ -155,10 +155,12 @@ class Job:
             more=False,
         )
 
-    def log_context(self) -> AbstractContextManager[None]:
-        """Add the job's ids to the log records of a block."""
+    def log_context(self, *, is_shared: bool = False) -> AbstractContextManager[None]:
+        """Add the job's ids to the log records of a block. One that `is_shared` by a batch's calls has no task id."""
         effect = self.effect
         return bound(
+            task_id=effect.event_id if effect.call and not is_shared else "",
+            task_name=effect.bot_id if effect.call else "",
             worker=self.worker,
             claim_id=self.claim_id,
             tenant=effect.tenant_id,

@@ -7,6 +7,7 @@ calls `accept_claim` after each claim, and the pool calls `run_effect` for each 
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
@@ -144,7 +145,10 @@ def run_effect(stores: Stores, runtime: EngineRuntime, job: Job) -> Result:
     If the worker dies during the run, the lease expires, and the effect is reclaimed and runs again with the same id.
     """
     kind = runtime.kind(job.effect)
-    with job.log_context():
+    with (
+        job.log_context(is_shared=bool(job.others)),
+        runtime.spans.job(job, runtime.default_queue) if runtime.spans.is_on else nullcontext(),
+    ):
         try:
             if kind.is_batch(runtime, job):
                 _record(runtime, job.members, partial(kind.run_batch, stores, runtime, job.members))

@@ -107,7 +107,7 @@ def running(
     try:
         with (
             nullcontext() if current_work.get().jobs else assigned(current_work, RunningWork([job])),  # Only for a bot.
-            runtime.spans.run(job.effect, bot_id),
+            runtime.spans.run(job, bot_id) if runtime.spans.is_on else nullcontext(),
             runtime.interrupt.limit(limit, soft) if limit or soft else nullcontext(),
         ):
             yield

@@ -30,6 +30,7 @@ from outbox_core.engine.store.transitions_codec import (
     own_entry,
     revoke_update,
 )
+from outbox_core.engine.telemetry.context import CARRIER_ENTRIES
 from outbox_core.engine.workflows.store.steps_codec import CONTINUED
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ _FIELDS = [
     "undo_reports",
     LASTING_PERMIT,
     TAGS,
+    *(f"trace.{name}" for name in CARRIER_ENTRIES),
 ]
 _MESSAGE_FIELDS = ["message", "retries", "debounce_key", "history.edge", *(f"trace.{name}" for name in CALLERS_ENTRIES)]
 """A call, and the fields that show who has made it and whether its arguments may have been replaced."""

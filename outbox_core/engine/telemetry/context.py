@@ -17,14 +17,23 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.effect import NewTask
+    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.outcomes import Failed
+    from outbox_core.engine.workflows.steps import Signal, StoredStep
 
 
 _NOTHING: Mapping[str, str] = MappingProxyType({})
 _bound: ContextVar[Mapping[str, str]] = ContextVar("outbox_log_context", default=_NOTHING)
 
-_MAX_ENTRIES = 1_000
+logged_step: ContextVar[str] = ContextVar("outbox_logged_step", default="")
+"""The label of the step whose function is running. It is not one of the bound fields, which a step would copy."""
 
+TRACE_PARENT = "traceparent"
+TRACE_STATE = "tracestate"
+CARRIER_ENTRIES = (TRACE_PARENT, TRACE_STATE)
+
+_MAX_ENTRIES = 1_000
 
 _EMPTY_CARRIER: AbstractContextManager[Mapping[str, str]] = nullcontext(MappingProxyType({}))
 
@@ -40,8 +49,9 @@ def bound(**names: str) -> Iterator[None]:
 
 
 def log_context() -> Mapping[str, str]:
-    """Return the bound fields: any of tenant, worker, claim_id, effect_id, event_id, bot, attempt and consumer."""
-    return _bound.get()
+    """Return the fields of the current work, such as task_id, task_name, step, tenant and attempt."""
+    step = logged_step.get()
+    return {**_bound.get(), "step": step} if step else _bound.get()
 
 
 class LogThrottle:
@@ -80,21 +90,43 @@ class Traced(Protocol):
         """Its carrier, which may be empty."""
 
 
+class OpenSpan:
+    """A span that has started. This base class records nothing."""
+
+    def current(self) -> AbstractContextManager[None]:
+        """Make it the parent of the spans and calls in the block."""
+        return nullcontext()
+
+    def end(self, failure: Failed | None) -> None:
+        """End it, as an error if its work has failed."""
+
+
 class Spans:
-    """Propagates trace context through events and effects, so that each event has its own trace.
+    """Propagates trace context through events, calls and signals.
 
     A carrier holds W3C trace context: `traceparent` and optionally `tracestate`. An invalid carrier is passed on
     unchanged and continues no trace. This base class creates no spans, and only passes on each event's carrier.
     No call raises.
     """
 
+    is_on = False
+    """Whether it creates spans. The code that every task or step runs checks this, in order to save the calls."""
+
+    def carrier(self) -> Mapping[str, str]:
+        """Return the carrier of the current span, which is empty if there is none."""
+        return _NOTHING
+
     def append(self, tenant_id: str, events: Sequence[Traced]) -> AbstractContextManager[Mapping[str, str]]:  # noqa: ARG002
         """Trace an append. The context manager yields the carrier for events that have none."""
         return _EMPTY_CARRIER
 
-    def enqueue(self, tenant_id: str, task_id: str) -> AbstractContextManager[Mapping[str, str]]:  # noqa: ARG002
-        """Trace a task call. The context manager yields the carrier for the task."""
-        return _EMPTY_CARRIER
+    def enqueue(self, calls: Sequence[NewTask]) -> AbstractContextManager[Sequence[NewTask]]:
+        """Trace the write of calls. The context manager yields them with the carriers to store."""
+        return nullcontext(calls)
+
+    def signal(self, tenant_id: str, signal: Signal) -> AbstractContextManager[Signal]:  # noqa: ARG002
+        """Trace the write of a signal. The context manager yields it with its `sender`."""
+        return nullcontext(signal)
 
     def drain(self, tenant_id: str, events: Sequence[Traced]) -> AbstractContextManager[None]:  # noqa: ARG002
         """Trace the matching of a batch."""
@@ -104,6 +136,17 @@ class Spans:
         """Trace the matching of one event that has a carrier, within `drain`. Yields the carrier for its effects."""
         return nullcontext(event.trace)
 
-    def run(self, effect: Effect, bot_id: str) -> AbstractContextManager[None]:  # noqa: ARG002
-        """Trace the run of an effect, continuing its trace context."""
+    def job(self, job: Job, default_queue: str) -> AbstractContextManager[None]:  # noqa: ARG002
+        """Let `run` trace a job and the others of its batch. Their spans end after the block, with their outcomes."""
         return nullcontext()
+
+    def run(self, job: Job, name: str) -> AbstractContextManager[None]:  # noqa: ARG002
+        """Make the job's span the current one in the block. The first call starts it, in the effect's trace."""
+        return nullcontext()
+
+    def step(self, job: Job, step: StoredStep, signal: Signal | None = None, *, is_root: bool = False) -> OpenSpan:  # noqa: ARG002
+        """Start the span of a step. It and the job's span link to the sender of the `signal` that it has taken.
+
+        If it `is_root`, it starts a new trace, which also has the job's later steps.
+        """
+        return OpenSpan()

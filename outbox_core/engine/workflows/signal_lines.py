@@ -81,11 +81,13 @@ def read_delivery(effect_id: str, bot_id: str, message: str, created_at: datetim
     sent_at = fields.get("sent_at")
     at = datetime.fromisoformat(sent_at) if isinstance(sent_at, str) else created_at
     is_question = bool(fields.get("is_question"))
+    sender = str(fields.get("signal_sender", ""))
     match fields.get("args"):
         case [str(task_id), str(signal_id), str(name), str(value)] if bot_id == DELIVER:
-            return WaitingSignal(effect_id, Signal(signal_id, name, value, at, is_question), task_id)
+            return WaitingSignal(effect_id, Signal(signal_id, name, value, at, is_question, sender=sender), task_id)
         case [_, str(signal_id), str(name), [value, list(calls)]] if bot_id == SIGNAL_ENTITY:
-            signal = Signal(signal_id, name, json.dumps(value, ensure_ascii=False), at, is_question, json.dumps(calls))
+            text = json.dumps(value, ensure_ascii=False)
+            signal = Signal(signal_id, name, text, at, is_question, json.dumps(calls), sender)
             left_by = str(fields.get("left_by", ""))
             return WaitingSignal(effect_id, signal, left_by=left_by, is_for_new_call="is_for_new_call" in fields)
     raise ValueError("the call has no signal")
@@ -187,7 +189,8 @@ def unread_error(task_id: str, signal: Signal, what: str) -> str:
 
 def _headers(signal: Signal, **others: object) -> dict[str, object]:
     """A fifth argument would unmask the value."""
-    headers = {"sent_at": signal.at and signal.at.isoformat(), "is_question": signal.is_question, **others}
+    sent_at = signal.at and signal.at.isoformat()
+    headers = {"sent_at": sent_at, "is_question": signal.is_question, "signal_sender": signal.sender, **others}
     return {name: value for name, value in headers.items() if value}
 
 

@@ -314,7 +314,10 @@ class DurableBackend(FailureHooks):
         return encode_call({"args": [value], "kwargs": {}}, serializer_of(self.app, body), limits, mark.tenant_id, what)
 
     def _call(self, mark: ChordMark, write: ChordWrite, headers: Mapping[str, Any] | None = None) -> NewTask:
-        return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, self._queue(mark), write, headers)
+        """Return the call that makes a write to a chord. The chord's body continues the trace of the last one."""
+        runtime = self.app.outbox.runtime
+        call = check_call(runtime.entropy, mark.tenant_id, self._queue(mark), write, headers)
+        return replace(call, trace={**call.trace, **runtime.spans.carrier()}) if runtime.spans.is_on else call
 
     def _queue(self, mark: ChordMark) -> StoredQueue:
         """Return the chord's queue or, if that has no name or a deploy has left it without workers, the member's."""

@@ -179,30 +179,30 @@ def _build(
     message, chunks = encode_call(fields, serializer, runtime.limits, tenant_id, inline=_inline_bytes(results))
     bot_id = task_bot_id(task.name)
     keyless = {KEYLESS: "1"} if unique is None and "unique_key" in options else {}
-    with runtime.spans.enqueue(tenant_id, task_id) as trace:
-        return NewTask(
-            tenant_id=tenant_id,
-            task_id=task_id,
-            bot_id=bot_id,
-            message=message,
-            queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
-            default_queue=default_queue_of(task.app),
-            named=_named(options, may_merge=bool(merging) and not (deadline or undo)) if task.outbox_remote else None,
-            key=key,
-            unique=unique,
-            rank=options.get(RANK) or rank_of(task.app, options.get("priority", 0)),
-            retries=_count("retries", options.get("retries", 0), 2**31),
-            due=due,
-            deadline=deadline,
-            undo=undo,
-            may_exist="task_id" in options,
-            replaces=bool(options.get("replaced_task_nesting")),
-            members=members,
-            place=place_of_call(task.app, task.name, options),
-            trace={**trace, **with_writer(trace_of_call(), tenant_id, task.name), **tags, **keyless},
-            chunks=chunks,
-            charges=charges,
-        )
+    trace = runtime.spans.carrier() if runtime.spans.is_on else {}
+    return NewTask(
+        tenant_id=tenant_id,
+        task_id=task_id,
+        bot_id=bot_id,
+        message=message,
+        queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
+        default_queue=default_queue_of(task.app),
+        named=_named(options, may_merge=bool(merging) and not (deadline or undo)) if task.outbox_remote else None,
+        key=key,
+        unique=unique,
+        rank=options.get(RANK) or rank_of(task.app, options.get("priority", 0)),
+        retries=_count("retries", options.get("retries", 0), 2**31),
+        due=due,
+        deadline=deadline,
+        undo=undo,
+        may_exist="task_id" in options,
+        replaces=bool(options.get("replaced_task_nesting")),
+        members=members,
+        place=place_of_call(task.app, task.name, options),
+        trace={**trace, **with_writer(trace_of_call(), tenant_id, task.name), **tags, **keyless},
+        chunks=chunks,
+        charges=charges,
+    )
 
 
 def _require_argument_types(args: object, kwargs: object) -> None:

@@ -134,7 +134,7 @@ class SignalMethods(OutboxBase):
         if within is None:
             check_outside_transactions(self, [signal.name])
         sending = partial(self._sending, within=within, asking=asking, may_repeat=may_repeat)
-        with self._limited_waits():
+        with self._limited_waits(), runtime.spans.signal(tenant_id or current_tenant.get(), signal) as signal:
             if isinstance(target, str):
                 return self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within, sending)
             return self._signal_entity(target, with_call(signal, target), within, sending)

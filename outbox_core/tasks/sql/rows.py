@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -216,7 +216,8 @@ def encode_signal(sent: SqlSignal) -> str:
     """Return the row of a signal."""
     signal = sent.signal
     fields = [sent.task_id, signal.signal_id, signal.name, signal.value, sent.tenant_id, sent.own_tenant]
-    return _payload(signal=[*fields, True] if signal.is_question else fields)
+    sender = {"sender": signal.sender} if signal.sender else {}  # Release 0.9.0 would refuse another field.
+    return _payload(signal=[*fields, True] if signal.is_question else fields, **sender)
 
 
 def texts_about(task_id: str, tenant_id: str | None) -> list[str]:
@@ -327,7 +328,8 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | Tena
             return decode_event(content)
         if version in {FORMAT, UNDO_FORMAT}:
             if "signal" in content:
-                return _signal(*content["signal"])
+                sent = _signal(*content["signal"])
+                return replace(sent, signal=replace(sent.signal, sender=_text(content.get("sender", ""))))
             return decode_calls(content["calls"], age)
     except DAMAGE as error:
         # Its message could quote an argument.

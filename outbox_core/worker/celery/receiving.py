@@ -165,8 +165,11 @@ class Receiver:
         run.follow_ons.clear()
         if is_large(run.call.message):
             fields = handler.request(run)  # Its error links may be in a chunk.
-        with acting_for(run.effect.tenant_id):
-            return Attempt(handler.task, run, self._tasks).fail(fields, error)
+        # The span of the run was lost with its process. This one shows the failure, and has the error links.
+        job, runtime = run.job, run.runtime
+        with acting_for(run.effect.tenant_id), job.log_context(), runtime.spans.job(job, runtime.default_queue):
+            job.result.outcome = outcome = Attempt(handler.task, run, self._tasks).fail(fields, error)
+        return outcome
 
     def _for_handler(self, job: EventJob) -> EffectRequest:
         effect = job.effect

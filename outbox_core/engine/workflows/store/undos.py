@@ -27,6 +27,7 @@ from outbox_core.engine.model.effect import NewTask
 from outbox_core.engine.model.flow import BULK_UNDO_RANK, OrderingKey
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, DISCARDED, RAISED
 from outbox_core.engine.model.states import State
+from outbox_core.engine.telemetry.context import CARRIER_ENTRIES
 from outbox_core.engine.workflows.chord_writes import Part
 from outbox_core.engine.workflows.ending import calls_after_operator, leaving_signals
 from outbox_core.engine.workflows.places import Place
@@ -121,6 +122,7 @@ class Undoing:
         parts = [call.chord_write for call in calls if isinstance(call.chord_write, Part)]
         place = task.place
         has_key = _passes_key(task)
+        carrier = {name: text for name in CARRIER_ENTRIES if (text := task.trace_entry(name))}
         undo = NewTask(
             tenant_id=task.tenant_id,
             task_id=self.entropy.token(),
@@ -131,7 +133,7 @@ class Undoing:
             key=OrderingKey(task.ordering_key, blocks=False) if has_key else None,
             kept_position=task.key_position if has_key else 0,
             rank=BULK_UNDO_RANK if task.rank == BULK_UNDO_RANK else 0,
-            trace={UNDOING: "1"},
+            trace={UNDOING: "1", **carrier},
             members=task.members if parts else (),
             place=Place(root=(place and place.root) or task.task_id, parent=task.task_id),
             lasting_permit=task.lasting_permit,

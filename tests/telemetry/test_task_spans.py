@@ -1,0 +1,308 @@
+"""The spans and the log fields of tasks and workflows."""
+
+import asyncio
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+from celery import chord
+from celery.exceptions import Ignore, Reject
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import StatusCode
+
+from outbox_core import Batch, RetryLater, StepTimeoutError, log_context
+from outbox_core.engine.telemetry.traces import MAX_TURNS
+from outbox_core.engine.workflows.steps import Signal
+from outbox_core.errors import UnreachableError
+from outbox_core.tasks.sql.rows import SqlSignal, decode_row, encode_signal
+from outbox_core.telemetry.otel import OtelSpans
+from tests.tasks.conftest import app, flows, kit, timed  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - the fixtures are imported
+
+pytestmark = pytest.mark.promise("O05")
+
+
+class Traces:
+    def __init__(self, outbox):
+        self._exporter = InMemorySpanExporter()
+        provider = TracerProvider(shutdown_on_exit=False)
+        provider.add_span_processor(SimpleSpanProcessor(self._exporter))
+        self.request = provider.get_tracer("shop").start_as_current_span
+        process = outbox._process
+        spans = OtelSpans(lambda: provider)
+        owner = outbox._substitute or outbox
+        owner._resources.swap(replace(process, runtime=replace(process.runtime, spans=spans)))
+
+    def named(self, prefix):
+        return [span for span in self._exporter.get_finished_spans() if span.name.startswith(prefix)]
+
+    def one(self, prefix):
+        (span,) = self.named(prefix)
+        return span
+
+    def steps(self):
+        return [(span.attributes["outbox.step"], error_of(span)) for span in self.named("outbox step")]
+
+    def runs(self, name):
+        return [(span.attributes["outbox.outcome"], error_of(span)) for span in self.named(f"outbox run {name}")]
+
+
+def error_of(span):
+    assert (span.status.status_code is StatusCode.ERROR) == ("error.type" in span.attributes)
+    return span.attributes.get("error.type")
+
+
+def trace_of(span):
+    return span.get_span_context().trace_id
+
+
+def linked(span):
+    return [link.context.span_id for link in span.links]
+
+
+@pytest.fixture
+def traces(app, timed):  # noqa: ARG001 - it redirects the app
+    return Traces(app.outbox)
+
+
+def test_each_step_has_one_span_however_often_it_is_replayed(timed, kit, traces):
+    @timed.flow
+    def order(self):
+        self.step.run("charge", lambda: trace.get_current_span().set_attribute("amount", 7))
+        self.step.transaction("book", lambda _: None)
+        self.step.sleep("cook", 60)
+        courier = self.step.start("dispatch", timed.value.s("bike"))
+        self.step.call("pack", timed.value.s("box"))
+        self.step.call("mail", timed.value.s("letter"), wait=False)
+        courier.get()
+        self.step.reply(self.step.receive("rate", "rating"), "thanks")
+        self.step.wait_for("tip")
+
+    result = order.delay()
+    kit.run_for("5m")
+    for name in ("rating", "tip"):
+        timed.app.outbox.signal(result.id, name, signal_id=name)
+        kit.run_for("5m")
+    names = ["charge", "book", "cook", "dispatch", "pack", "mail", "rate", "reply to rating", "tip"]
+    assert traces.steps() == [(name, None) for name in names]
+    assert traces.runs("order")[-1] == ("succeeded", None)
+    assert set(traces.runs("order")[:-1]) == {("suspended", None)}
+    first, charge = traces.named("outbox run order")[0], traces.one("outbox step charge")
+    assert (charge.parent.span_id, charge.attributes["amount"]) == (first.context.span_id, 7)
+    assert first.attributes["outbox.waits_for"] == "sleep:cook"
+    assert {trace_of(span) for span in traces.named(("outbox run", "outbox step"))} == {trace_of(first)}
+    assert traces.one("outbox step pack").context.span_id in [one.parent.span_id for one in traces.named("outbox run")]
+
+
+def test_overlapping_async_steps_have_their_own_spans_and_log_fields(timed, traces):
+    seen = {}
+
+    def note(name):
+        seen[name] = (trace.get_current_span().name, log_context()["step"])
+
+    async def note_later(name):
+        await asyncio.sleep(0)
+        note(name)
+
+    @timed.app.task(name="order", bind=True)
+    async def order(self):
+        await asyncio.gather(self.step.run("a", note_later, "a"), self.step.run("b", note, "b"))
+
+    order.delay()
+    timed.work()
+    assert seen == {name: (f"outbox step {name}", name) for name in "ab"}
+    assert [span.parent.span_id for span in traces.named("outbox step")] == [
+        traces.one("outbox run").context.span_id
+    ] * 2
+
+
+def test_a_step_is_an_error_in_the_tries_that_fail(timed, kit, traces):
+    errors = [OSError("no answer for hunter2-secret"), RetryLater(timedelta(seconds=1))]
+
+    def charge():
+        if errors:
+            raise errors.pop(0)
+
+    @timed.app.task(name="order", bind=True, autoretry_for=[OSError], default_retry_delay=1)
+    def order(self, password):  # noqa: ARG001
+        self.step.run("charge", charge)
+        with pytest.raises(StepTimeoutError):
+            self.step.wait_for("tip", timeout=5)
+        self.step.sleep("rest", 5)
+
+    order.delay(password="hunter2-secret")  # noqa: S106 - it must not be exported
+    kit.run_for("5m")
+    tries = [("charge", "OSError"), ("charge", None), ("charge", None)]
+    assert traces.steps() == [*tries, ("tip", "StepTimeoutError"), ("rest", None)]
+    assert traces.runs("order")[:2] == [("retried", "OSError"), ("postponed", None)]
+    assert not any(error for _outcome, error in traces.runs("order")[2:])
+    assert "hunter2" not in "".join(span.to_json() for span in traces.named(""))
+
+
+def _raise(error):
+    raise error
+
+
+@pytest.mark.parametrize(
+    ("body", "options", "wanted"),
+    [
+        (lambda task: task.replace(task.app.signature("value", ["x"])), {}, ("replaced", None)),
+        (lambda _: _raise(Ignore()), {}, ("ignored", None)),
+        (lambda _: _raise(Reject(requeue=True)), {}, ("postponed", None)),
+        (lambda task: task.retry(), {}, ("retried", None)),
+        (lambda task: task.retry(exc=KeyError()), {}, ("retried", "KeyError")),
+        (lambda task: task.retry(exc=KeyError(), throw=False), {}, ("retried", "KeyError")),
+        (lambda _: _raise(Reject()), {}, ("failed", "Reject")),
+        (lambda _: _raise(KeyError()), {}, ("failed", "KeyError")),
+        (lambda _: None, {"before_start": lambda *_: _raise(KeyError())}, ("failed", "KeyError")),
+    ],
+)
+def test_a_run_is_an_error_only_if_it_has_failed(timed, traces, body, options, wanted):
+    timed._task("job", body, **options).delay()
+    timed.work()
+    assert traces.runs("job") == [wanted]
+
+
+def test_each_call_of_a_batch_has_a_span_with_its_own_outcome(timed, kit, traces):
+    fields = []
+
+    @timed.app.task(name="index", batch=Batch(size=2, wait=1))
+    def index(calls):
+        fields.append(dict(log_context()))
+        calls[1].fail(KeyError())
+
+    index.delay(), index.delay()
+    kit.run_for("1m")
+    assert traces.runs("index") == [("succeeded", None), ("failed", "KeyError")]
+    assert linked(traces.named("outbox run")[0]) == [traces.named("outbox enqueue")[1].context.span_id]
+    assert (fields[0]["task_name"], "task_id" in fields[0]) == ("index", False)
+
+
+def test_an_undo_and_an_error_link_are_in_their_workflows_trace(app, flows):
+    traces = Traces(app.outbox)
+
+    @flows.flow
+    def order(self):
+        self.step.add_undo("charge", flows.value.si("refund"))
+        self.step.run("charge", int)
+        raise ValueError("declined")
+
+    order.apply_async(link_error=flows.errback.s())
+    flows.work()
+    assert {trace_of(traces.one(f"outbox run {name}")) for name in ("order", "value", "errback")} == {
+        trace_of(traces.named("outbox enqueue")[0])
+    }
+
+
+def test_the_body_of_a_chord_is_in_the_trace_of_its_call(timed, traces):
+    chord([timed.value.s(1), timed.value.s(2)], timed.total.s()).delay()
+    timed.work()
+    assert trace_of(traces.one("outbox run total")) == trace_of(traces.one("outbox enqueue"))
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_run_links_to_the_sender_of_the_signal_that_it_takes(app, flows, in_transaction):
+    traces = Traces(app.outbox)
+
+    @flows.flow
+    def order(self):
+        self.step.wait_for("accepted")
+        self.step.wait_for("delivered")
+
+    result = order.delay()
+    for name in ("accepted", "delivered"):
+        flows.work()
+        if in_transaction:
+            app.outbox.transaction("default", lambda _, name=name: app.outbox.signal(result.id, name))
+        else:
+            app.outbox.signal(result.id, name)
+    flows.work()
+    senders = [[span.context.span_id] for span in traces.named("outbox signal")]
+    assert list(map(linked, traces.named("outbox run order"))) == [[], *senders]
+    assert list(map(linked, traces.named("outbox step"))) == senders
+
+
+def test_a_signal_keeps_its_sender_in_a_sql_row():
+    sent = SqlSignal("order", Signal("id", "accepted", "1", sender="00-a-b-01"), None, "default")
+    assert decode_row(encode_signal(sent), timedelta(0)).signal.sender == "00-a-b-01"
+
+
+@pytest.mark.parametrize("way", ["a run for each signal", "one run", "replace"])
+def test_an_entity_leaves_its_starters_trace(timed, traces, way):
+    @timed.app.task(name="cart", bind=True, unique_key=lambda: "cart", unique_until="finished")
+    def cart(self):
+        while True:
+            self.step.receive("next", "add")
+            self.step.run("save", int)
+            if way == "replace":
+                self.replace(cart.si())
+
+    with traces.request("starter") as starter:
+        for _ in range(3):
+            timed.app.outbox.signal(cart.s(), "add")
+            if way != "one run":
+                with trace.use_span(trace.INVALID_SPAN):
+                    timed.work()
+    timed.work()
+    turns = list(map(trace_of, traces.named("outbox step save")))
+    assert (turns[0], len(set(turns))) == (trace_of(starter), 3)
+    for turn, sender in zip(traces.named("outbox step next"), traces.named("outbox signal"), strict=True):
+        assert sender.context.span_id in linked(turn)
+
+
+def test_any_other_loop_leaves_its_callers_trace_later(timed, traces):
+    @timed.flow
+    def renew(self, month):
+        return month == MAX_TURNS or self.replace(renew.si(month + 1))
+
+    renew.delay(0)
+    timed.work()
+    *earlier, last = traces.named("outbox run renew")
+    assert set(map(trace_of, earlier)) == {trace_of(traces.one("outbox enqueue"))}
+    assert (last.parent, linked(last)) == (None, [earlier[-1].context.span_id])
+
+
+def test_the_spans_of_a_call_name_its_queue_and_its_task(timed, kit, traces):
+    result = timed.value.apply_async(["x"], queue="kitchen")
+    kit.run_for("1m")
+    sent, run = traces.one("outbox enqueue"), traces.one("outbox run")
+    wanted = {"messaging.destination.name": "kitchen", "messaging.message.id": result.id, "outbox.task": "value"}
+    assert wanted.items() <= sent.attributes.items() & run.attributes.items()
+    assert [span.attributes["messaging.operation.type"] for span in (sent, run)] == ["send", "process"]
+    assert run.parent.span_id == sent.context.span_id
+
+
+@pytest.mark.parametrize("is_buffered", [False, True])
+def test_the_producers_span_covers_the_write(timed, traces, monkeypatch, is_buffered):
+    def send():
+        if not is_buffered:
+            return timed.value.delay("x")
+        with timed.app.outbox.batch():
+            return timed.value.delay("x")
+
+    monkeypatch.setattr("outbox_core.tasks.api.enqueue_tasks", lambda *_: _raise(UnreachableError("down")))
+    with pytest.raises(UnreachableError):
+        send()
+    assert error_of(traces.one("outbox enqueue")) == "UnreachableError"
+
+
+@pytest.mark.promise("O04")
+def test_log_fields_name_the_task_and_the_running_step(timed):
+    seen = []
+
+    def note():
+        seen.append([log_context().get(name) for name in ("task_id", "task_name", "step")])
+
+    @timed.flow
+    def order(self):
+        self.step.run("charge", note)
+        self.step.run("charge", note)
+        note()
+
+    order.apply_async(task_id="order-17")
+    timed.work()
+    assert seen == [["order-17", "order", step] for step in ("charge", "charge #2", None)]
