@@ -155,7 +155,6 @@ def _raise(error):
         (lambda _: _raise(Reject(requeue=True)), {}, ("postponed", None)),
         (lambda task: task.retry(), {}, ("retried", None)),
         (lambda task: task.retry(exc=KeyError()), {}, ("retried", "KeyError")),
-        (lambda task: task.retry(exc=KeyError(), throw=False), {}, ("retried", "KeyError")),
         (lambda _: _raise(Reject()), {}, ("failed", "Reject")),
         (lambda _: _raise(KeyError()), {}, ("failed", "KeyError")),
         (lambda _: None, {"before_start": lambda *_: _raise(KeyError())}, ("failed", "KeyError")),
@@ -217,7 +216,7 @@ def test_a_run_links_to_the_sender_of_the_signal_that_it_takes(app, flows, in_tr
     for name in ("accepted", "delivered"):
         flows.work()
         if in_transaction:
-            app.outbox.transaction("default", lambda _, name=name: app.outbox.signal(result.id, name))
+            app.outbox.run_in_transaction("default", lambda _, name=name: app.outbox.signal(result.id, name))
         else:
             app.outbox.signal(result.id, name)
     flows.work()

@@ -145,6 +145,7 @@ def test_a_batch_of_two_requests_events_runs_each_in_the_trace_of_its_own_reques
         "outbox.effect_id": f"{ACME}|b1|s",
         "outbox.bot": "bot",
         "outbox.attempt": 1,
+        "outbox.outcome": "succeeded",
     }
 
 
