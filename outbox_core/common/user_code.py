@@ -117,11 +117,14 @@ def _is_time_limit(error: BaseException | None) -> bool:
 
 def reraise_shutdown(error: BaseException) -> None:
     """Raise `error` again if a signal caused it to stop the process. A plain `sys.exit()` is an ordinary failure."""
-    if isinstance(error, Exception | BotOverstayedError):
-        return
-    ctrl_c = isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if ctrl_c or isinstance(error, RunCancelledError) or stops_greenlet(error) or _raised_by_signal_handler(error):
+    if not isinstance(error, Exception | BotOverstayedError) and is_shutdown(error):
         raise error
+
+
+def is_shutdown(error: BaseException) -> bool:
+    """Return whether an error that is not an Exception has stopped the code from outside."""
+    ctrl_c = isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    return ctrl_c or isinstance(error, RunCancelledError) or stops_greenlet(error) or _raised_by_signal_handler(error)
 
 
 def stops_greenlet(error: BaseException) -> bool:

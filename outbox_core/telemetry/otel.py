@@ -28,7 +28,6 @@ from outbox_core.engine.model.outcomes import Failed, bounded
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.telemetry.context import TRACE_PARENT, TRACE_STATE, LogThrottle, OpenSpan, Spans
 from outbox_core.engine.telemetry.traces import failure_of, outcome_attributes, starts_own_trace
-from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import ConfigurationError, RetryLater
 
 if TYPE_CHECKING:
@@ -41,8 +40,7 @@ if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext, TracerProvider
 
     from outbox_core.engine.model.effect import NewTask
-    from outbox_core.engine.model.job import Job
-    from outbox_core.engine.telemetry.context import Traced
+    from outbox_core.engine.telemetry.context import Traced, TracedJob
     from outbox_core.engine.workflows.steps import Signal, StoredStep
 
 _T = TypeVar("_T")
@@ -85,7 +83,7 @@ class OtelSpans(Spans):
 
     def __init__(self, provider: Callable[[], TracerProvider] = trace.get_tracer_provider) -> None:
         self._provider = provider
-        self._runs: dict[Job, _Run] = {}
+        self._runs: dict[TracedJob, _Run] = {}
 
     def carrier(self) -> Mapping[str, str]:
         """Return the carrier of the current span."""
@@ -142,24 +140,20 @@ class OtelSpans(Spans):
             yield {**carrier, **only_cause(event.trace)}
 
     @contextmanager
-    def job(self, job: Job, default_queue: str) -> Iterator[None]:
-        """End the spans that `run` starts in the block. An exception that ends it leaves the jobs without outcomes."""
+    def job(self, job: TracedJob, default_queue: str) -> Iterator[None]:
+        """End the spans that `run` starts in the block. A run that is stopped from outside has no outcome."""
         members = [member for member in job.members if member not in self._runs]  # A timeout can interrupt a run.
         self._runs |= {member: _Run(member.effect.queue.name or default_queue) for member in members}
-        interruption = None
         try:
             yield
-        except BaseException as error:
-            interruption = _described(error)
-            raise
         finally:
             for member in members:
                 if span := self._runs.pop(member).span:
-                    outcome = member.result.outcome or interruption
+                    outcome = member.result.outcome
                     span.end(failure_of(member.effect, outcome), outcome_attributes(outcome))
 
     @contextmanager
-    def run(self, job: Job, name: str) -> Iterator[None]:
+    def run(self, job: TracedJob, name: str) -> Iterator[None]:
         """Activate a consumer span. The current span, such as a Celery task's, is a link rather than the parent."""
         run = self._runs.get(job)
         if run is None:  # The code is only being checked.
@@ -170,7 +164,7 @@ class OtelSpans(Spans):
         with run.span.current():
             yield
 
-    def _start_run(self, job: Job, name: str, queue: str) -> _OtelSpan:
+    def _start_run(self, job: TracedJob, name: str, queue: str) -> _OtelSpan:
         """Start the span of a run. That of a batch's first job covers the function, so it links to the other jobs."""
         effect = job.effect
         attributes = {
@@ -183,14 +177,16 @@ class OtelSpans(Spans):
             attributes[_QUEUE] = queue
         if effect.call is not None:
             attributes |= {_TASK: name, "outbox.retries": effect.call.retries}
-        if job.others:
+        if len(job.members) > 1:
             attributes["messaging.batch.message_count"] = len(job.members)
         is_root = starts_own_trace(effect)
-        links = _links(member.effect.trace for member in (job.members if is_root else job.others))
+        links = _links(member.effect.trace for member in (job.members if is_root else job.members[1:]))
         parent = _context_of(effect.trace) or contexts.Context()
         return self._start(f"outbox run {name}", SpanKind.CONSUMER, attributes, None if is_root else parent, links)
 
-    def step(self, job: Job, step: StoredStep, signal: Signal | None = None, *, is_root: bool = False) -> OpenSpan:
+    def step(
+        self, job: TracedJob, name: str, step: StoredStep, signal: Signal | None = None, *, is_root: bool = False
+    ) -> OpenSpan:
         """Start an internal span. Its parent is the current span, or the run's in a thread that has none."""
         run = self._runs.get(job)
         if run is None or run.span is None:
@@ -215,8 +211,7 @@ class OtelSpans(Spans):
             parent = trace.set_span_in_context((run.turn or run.span).span)
         else:
             parent = contexts.get_current()
-        name = step.kind.value if step.kind is StepKind.REPLY else step.name  # A reply's name has its signal's id.
-        span = self._start(f"outbox step {name}", SpanKind.INTERNAL, attributes, parent, links)
+        span = self._start(name, SpanKind.INTERNAL, attributes, parent, links)
         if is_root:
             run.turn = span
         return span
@@ -244,7 +239,8 @@ class OtelSpans(Spans):
             with span.current():
                 yield span.span
         except BaseException as error:
-            failure = None if isinstance(error, RetryLater) else _described(error)
+            if not isinstance(error, RetryLater):
+                failure = Failed(_suppress_errors(partial(str, error)) or "", error_class=type(error).__name__)
             raise
         finally:
             span.end(failure)
@@ -314,10 +310,6 @@ class _Run:
     """Its span, once its code has begun."""
     turn: _OtelSpan | None = None
     """The parent of its steps, if they have left the trace of `span`."""
-
-
-def _described(error: BaseException) -> Failed:
-    return Failed(_suppress_errors(partial(str, error)) or "", error_class=type(error).__name__)
 
 
 def _attributes(operation: str, name: str, tenant_id: str, count: int, event_id: str) -> dict[str, str | int]:

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING
 
 from celery.exceptions import Ignore, Reject, Retry
 
+from outbox_core.common.user_code import is_shutdown
 from outbox_core.engine.run.branches import RunSuspended
 from outbox_core.engine.run.running import failure_from_exception
 from outbox_core.engine.telemetry.traces import is_past_trace
 from outbox_core.engine.workflows.steps import StepKind
-from outbox_core.errors import RetryLater, RunCancelledError
+from outbox_core.engine.workflows.store.undos import UNDO
+from outbox_core.errors import BotOverstayedError, RetryLater
 from outbox_core.tasks.current import current_attempt
 
 if TYPE_CHECKING:
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.workflows.failures import StepFailures
     from outbox_core.workflows.table import StepTable
 
-_NOT_FAILURES = (RunSuspended, RunCancelledError, asyncio.CancelledError, GeneratorExit, Ignore, Retry, RetryLater)
+_NOT_FAILURES = (RunSuspended, asyncio.CancelledError, GeneratorExit, Ignore, Retry, RetryLater)
 
 
 class StepSpans:
@@ -64,22 +66,24 @@ class StepSpans:
     def inside(self, step: StoredStep) -> AbstractContextManager[None]:
         """Make the step's span the current one in a block that does its work."""
         if step.key not in self._open:
-            self._open[step.key] = self._run.runtime.spans.step(self._run.job, step)
+            self._open[step.key] = self._start(step)
         return self._open[step.key].current()
 
     def _end(self, step: StoredStep, failure: Failed | None) -> None:
-        span = self._open.pop(step.key, None) or self._without_function(self._table.steps.get(step.key, step))
+        span = self._open.pop(step.key, None) or self._start(self._table.steps.get(step.key, step))
         span.end(failure)
 
-    def _without_function(self, step: StoredStep) -> OpenSpan:
+    def _start(self, step: StoredStep) -> OpenSpan:
         """Start a span. One run of an entity can take any number of signals, so each further one starts a trace."""
         run = self._run
+        what = "undo" if run.effect.name == UNDO else "step"  # An undo has the name of the step that it undoes.
+        name = f"outbox {what} {'reply' if step.kind is StepKind.REPLY else step.name}"  # A reply's name has an id.
         signal = self._table.workflow.signal_of(step)
         if signal is None:
-            return run.runtime.spans.step(run.job, step)
+            return run.runtime.spans.step(run.job, name, step)
         is_root = self._has_taken_signal and is_past_trace(run.effect, step.number - 1)
         self._has_taken_signal = True
-        return run.runtime.spans.step(run.job, step, signal, is_root=is_root)
+        return run.runtime.spans.step(run.job, name, step, signal, is_root=is_root)
 
     def _failure(self, step: StoredStep, ending: BaseException) -> Failed | None:
         """Describe the step's error without secrets. A step that will be retried hides its error in a suspension."""
@@ -87,5 +91,7 @@ class StepSpans:
         if isinstance(error, Retry):
             error = error.exc or error.__context__ or error
         if isinstance(error, _NOT_FAILURES) or (isinstance(error, Reject) and error.requeue):
+            return None
+        if not isinstance(error, Exception | BotOverstayedError) and is_shutdown(error):
             return None
         return failure_from_exception(error, [*(self._attempt.hidden if self._attempt else ()), *self._table.secrets()])

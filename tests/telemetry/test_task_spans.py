@@ -16,7 +16,7 @@ from opentelemetry.trace import StatusCode
 from outbox_core import Batch, RetryLater, StepTimeoutError, log_context
 from outbox_core.engine.telemetry.traces import MAX_TURNS
 from outbox_core.engine.workflows.steps import Signal
-from outbox_core.errors import UnreachableError
+from outbox_core.errors import RunCancelledError, UnreachableError
 from outbox_core.tasks.sql.rows import SqlSignal, decode_row, encode_signal
 from outbox_core.telemetry.otel import OtelSpans
 from tests.tasks.conftest import app, flows, kit, timed  # noqa: F401 - fixtures
@@ -166,6 +166,17 @@ def test_a_run_is_an_error_only_if_it_has_failed(timed, traces, body, options, w
     assert traces.runs("job") == [wanted]
 
 
+def test_a_terminated_run_and_its_step_are_not_errors(timed, traces):
+    @timed.flow
+    def order(self):
+        self.step.run("charge", _raise, RunCancelledError())
+
+    order.delay()
+    with pytest.raises(RunCancelledError):
+        timed.work()
+    assert (traces.runs("order"), traces.steps()) == ([("interrupted", None)], [("charge", None)])
+
+
 def test_each_call_of_a_batch_has_a_span_with_its_own_outcome(timed, kit, traces):
     fields = []
 
@@ -195,6 +206,7 @@ def test_an_undo_and_an_error_link_are_in_their_workflows_trace(app, flows):
     assert {trace_of(traces.one(f"outbox run {name}")) for name in ("order", "value", "errback")} == {
         trace_of(traces.named("outbox enqueue")[0])
     }
+    assert traces.one("outbox run value").parent.span_id == traces.one("outbox undo charge").context.span_id
 
 
 def test_the_body_of_a_chord_is_in_the_trace_of_its_call(timed, traces):

@@ -3,13 +3,15 @@
 Context never affects behaviour. Log fields are local to the thread or async task that binds them.
 """
 
+# ruff: noqa: ARG002 - `Spans` ignores what its subclass records
+
 from __future__ import annotations
 
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from datetime import timedelta
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from outbox_core.common.process import PerProcess, new_lock
 
@@ -17,8 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from outbox_core.engine.model.effect import NewTask
-    from outbox_core.engine.model.job import Job
+    from outbox_core.engine.model.effect import Effect, NewTask
     from outbox_core.engine.model.outcomes import Failed
     from outbox_core.engine.workflows.steps import Signal, StoredStep
 
@@ -90,6 +91,17 @@ class Traced(Protocol):
         """Its carrier, which may be empty."""
 
 
+class TracedJob(Protocol):
+    """A `Job`, whose module imports this one."""
+
+    effect: Effect
+    result: Any
+
+    @property
+    def members(self) -> Sequence[TracedJob]:
+        """It and the others of its batch."""
+
+
 class OpenSpan:
     """A span that has started. This base class records nothing."""
 
@@ -116,7 +128,7 @@ class Spans:
         """Return the carrier of the current span, which is empty if there is none."""
         return _NOTHING
 
-    def append(self, tenant_id: str, events: Sequence[Traced]) -> AbstractContextManager[Mapping[str, str]]:  # noqa: ARG002
+    def append(self, tenant_id: str, events: Sequence[Traced]) -> AbstractContextManager[Mapping[str, str]]:
         """Trace an append. The context manager yields the carrier for events that have none."""
         return _EMPTY_CARRIER
 
@@ -124,27 +136,29 @@ class Spans:
         """Trace the write of calls. The context manager yields them with the carriers to store."""
         return nullcontext(calls)
 
-    def signal(self, tenant_id: str, signal: Signal) -> AbstractContextManager[Signal]:  # noqa: ARG002
+    def signal(self, tenant_id: str, signal: Signal) -> AbstractContextManager[Signal]:
         """Trace the write of a signal. The context manager yields it with its `sender`."""
         return nullcontext(signal)
 
-    def drain(self, tenant_id: str, events: Sequence[Traced]) -> AbstractContextManager[None]:  # noqa: ARG002
+    def drain(self, tenant_id: str, events: Sequence[Traced]) -> AbstractContextManager[None]:
         """Trace the matching of a batch."""
         return nullcontext()
 
-    def drained(self, tenant_id: str, event: Traced) -> AbstractContextManager[Mapping[str, str]]:  # noqa: ARG002
+    def drained(self, tenant_id: str, event: Traced) -> AbstractContextManager[Mapping[str, str]]:
         """Trace the matching of one event that has a carrier, within `drain`. Yields the carrier for its effects."""
         return nullcontext(event.trace)
 
-    def job(self, job: Job, default_queue: str) -> AbstractContextManager[None]:  # noqa: ARG002
+    def job(self, job: TracedJob, default_queue: str) -> AbstractContextManager[None]:
         """Let `run` trace a job and the others of its batch. Their spans end after the block, with their outcomes."""
         return nullcontext()
 
-    def run(self, job: Job, name: str) -> AbstractContextManager[None]:  # noqa: ARG002
+    def run(self, job: TracedJob, name: str) -> AbstractContextManager[None]:
         """Make the job's span the current one in the block. The first call starts it, in the effect's trace."""
         return nullcontext()
 
-    def step(self, job: Job, step: StoredStep, signal: Signal | None = None, *, is_root: bool = False) -> OpenSpan:  # noqa: ARG002
+    def step(
+        self, job: TracedJob, name: str, step: StoredStep, signal: Signal | None = None, *, is_root: bool = False
+    ) -> OpenSpan:
         """Start the span of a step. It and the job's span link to the sender of the `signal` that it has taken.
 
         If it `is_root`, it starts a new trace, which also has the job's later steps.

@@ -70,4 +70,4 @@ def outcome_attributes(outcome: Outcome | None) -> dict[str, str]:
         case Crashed() | Hung():
             return {"outbox.outcome": "failed"}
         case _:
-            return {"outbox.outcome": "unknown" if outcome is None else type(outcome).__name__.lower()}
+            return {"outbox.outcome": "interrupted" if outcome is None else type(outcome).__name__.lower()}
