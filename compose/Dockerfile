@@ -8,6 +8,8 @@ ENV PATH=/opt/outbox/bin:$PATH
 COPY compose/requirements.lock compose/requirements.lock
 RUN pip install --no-cache-dir --require-hashes -r compose/requirements.lock
 COPY pyproject.toml README.md LICENSE beat_schedule.py ./
+COPY compose/prometheus/rules.yaml compose/prometheus/rules.yaml
+COPY compose/grafana/outbox.json compose/grafana/outbox.json
 COPY outbox_core outbox_core
 COPY tasks tasks
 RUN pip install --no-cache-dir --no-deps .

@@ -205,6 +205,31 @@ groups:
           summary: The outbox does not do what some code says.
           runbook: docs/runbook.md#outboxfailedcheck
 
+      - alert: OutboxWaitLong
+        # Sleeps, and entities in `receive`, wait on purpose. To watch one step, select it by `name` and `step`.
+        expr: outbox_oldest_wait_seconds{kind=~"wait_for|call"} > 600 unless on(namespace) outbox_writes_refused == 1
+        labels: {severity: info}
+        annotations:
+          summary: A call of {{ $labels.name }} has waited in step {{ $labels.step }} for {{ $value | humanizeDuration }}.
+          runbook: docs/runbook.md#outboxwaitlong
+
+      - alert: OutboxSignalsUnread
+        expr: outbox_oldest_unread_signal_seconds > 600 unless on(namespace) outbox_writes_refused == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A signal in a call of {{ $labels.name }} has been unread for {{ $value | humanizeDuration }}.
+          runbook: docs/runbook.md#outboxsignalsunread
+
+      - alert: OutboxWorkflowsHeld
+        # During a rolling deploy, an old worker may hold a call until a new one takes it.
+        expr: outbox_held_workflows > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Calls of {{ $labels.name }} that are held: {{ $value }}.'
+          runbook: docs/runbook.md#outboxworkflowsheld
+
       - alert: OutboxPausedLong
         expr: outbox_oldest_pause_seconds > 86400
         for: 5m

@@ -439,3 +439,30 @@ tests:
       - {series: 'outbox_writes_refused', values: '0 1 0x60'}
     alert_rule_test:
       - {eval_time: 3m, alertname: OutboxWritesRefused, exp_alerts: []}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_oldest_wait_seconds{name="shop.order",kind="wait_for",step="courier"}', values: '0+60x60'}
+      - {series: 'outbox_oldest_wait_seconds{name="shop.order",kind="sleep",step="review"}', values: '9000x60'}
+      - {series: 'outbox_oldest_wait_seconds{name="shop.cart",kind="receive",step="next"}', values: '9000x60'}
+      - {series: 'outbox_oldest_unread_signal_seconds{name="shop.cart",place="window"}', values: '0+60x60'}
+      - {series: 'outbox_held_workflows{name="shop.order"}', values: '2x60'}
+      - {series: 'outbox_held_workflows{name="shop.cart"}', values: '1 1 stale'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: OutboxWaitLong, exp_alerts: []}
+      - eval_time: 11m
+        alertname: OutboxWaitLong
+        exp_alerts:
+          - exp_labels: {name: 'shop.order', kind: 'wait_for', step: 'courier', severity: 'info'}
+            exp_annotations: {summary: 'A call of shop.order has waited in step courier for 11m 0s.', runbook: docs/runbook.md#outboxwaitlong}
+      - {eval_time: 15m, alertname: OutboxSignalsUnread, exp_alerts: []}
+      - eval_time: 16m
+        alertname: OutboxSignalsUnread
+        exp_alerts:
+          - exp_labels: {name: 'shop.cart', place: 'window', severity: 'warning'}
+            exp_annotations: {summary: 'A signal in a call of shop.cart has been unread for 16m 0s.', runbook: docs/runbook.md#outboxsignalsunread}
+      - {eval_time: 4m, alertname: OutboxWorkflowsHeld, exp_alerts: []}
+      - eval_time: 5m
+        alertname: OutboxWorkflowsHeld
+        exp_alerts:
+          - exp_labels: {name: 'shop.order', severity: 'warning'}
+            exp_annotations: {summary: 'Calls of shop.order that are held: 2.', runbook: docs/runbook.md#outboxworkflowsheld}

@@ -2,7 +2,7 @@
 
 In `activity`, each minute has a document of counts and one of histograms. Each hour has the histograms again, so that a
 day is read from few of them. These documents have no `minute`, which hides them from other charts. In `counters`,
-each name and queue has a document with its totals.
+each name and queue has a document with its totals, as has each workflow's name and outcome.
 """
 
 from __future__ import annotations
@@ -12,7 +12,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from outbox_core.common.payload import is_number
-from outbox_core.engine.telemetry.task_runs import BOUNDS, OF_BOTS, By, Histogram, RecentRuns, Runs, Series
+from outbox_core.engine.telemetry.task_runs import (
+    BOUNDS,
+    OF_BOTS,
+    OF_WORKFLOWS,
+    By,
+    Histogram,
+    RecentRuns,
+    Runs,
+    Series,
+)
 from outbox_core.telemetry.metrics import ACTIVITY_TTL, sequence_or_zero
 
 if TYPE_CHECKING:
@@ -41,6 +50,8 @@ def activity_increments(minute: datetime, runs: Mapping[Series, Runs]) -> list[I
     counts: dict[str, float] = {}
     times: dict[str, float] = {}
     for series, ended in runs.items():
+        if series.by in OF_WORKFLOWS:
+            continue
         field = _field_of(series)
         counts |= {f"{name}.{field}": count for name in _OUTCOMES if (count := getattr(ended, name))}
         for name in _HISTOGRAMS:

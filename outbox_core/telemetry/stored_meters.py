@@ -64,7 +64,7 @@ class StoredMeters(Meters):
         self._alarms: dict[tuple[str, str], Raised] = {}
         self._done = self._failed = 0
         self._failures: deque[Failure] = deque(maxlen=FAILURES_PER_MINUTE)
-        self._runs: dict[tuple[Series, Series], Runs] = defaultdict(Runs)
+        self._runs: dict[tuple[Series, ...], Runs] = defaultdict(Runs)
         self._series: dict[By, set[str]] = {by: set() for by in By}
         self._alarm_throttle = LogThrottle(_ALARM_INTERVAL)
         self._closed = threading.Event()
@@ -109,6 +109,12 @@ class StoredMeters(Meters):
         if timing is not None:
             runs.wait.observe(timing.wait)
             runs.run.observe(timing.run)
+
+    def workflow_ended(self, series: Series, seconds: float) -> None:
+        """Add a workflow's duration to the buffer."""
+        with self._lock:
+            self._runs[(Series(series.by, self._label(series.by, series.key)),)].run.observe(seconds)
+            self._ensure_thread()
 
     def _label(self, by: By, key: str) -> str:
         known = self._series[by]
@@ -181,9 +187,9 @@ class StoredMeters(Meters):
             buffered = self._runs
             self._runs = defaultdict(Runs)
         runs: dict[Series, Runs] = defaultdict(Runs)
-        for (name, queue), ended in buffered.items():
-            runs[name].add(ended)
-            runs[queue].add(ended)
+        for groups, ended in buffered.items():
+            for series in groups:
+                runs[series].add(ended)
         if runs:
             self._store().add_runs(runs)
 

@@ -331,6 +331,7 @@ class RunPath:
         return OpenWait(
             target=wait_target(step.kind, step.name),
             number=step.number,
+            since=step.began,
             claims=self._claims,
             beside_branches=self._has_other_branches,
             in_branch=not branch.is_body,

@@ -7,6 +7,8 @@ import os
 import re
 import shutil
 import subprocess
+import sys
+import zipfile
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -87,7 +89,7 @@ def test_the_dashboard_uses_exported_metrics() -> None:
     asked = [target["expr"] for panel in panels for target in panel["targets"]]
     assert len(asked) >= len(panels) > 10
     for expr in asked:
-        named = set(NAME.findall(expr))
+        named = {re.sub(r"_seconds_count$", "_seconds_bucket", name) for name in NAME.findall(expr)}
         assert named, expr
         assert named <= served(), expr
         # Two exporters say the same: a panel must not add them up.
@@ -144,6 +146,15 @@ def test_each_rule_that_never_or_always_fires_is_noticed(promtool: str, tmp_path
     changed, times = re.subn(pattern, rf"\g<1>{broken}\n", RULES.read_text("utf-8"))
     assert times == len(ALERTS)
     assert judged(promtool, tmp_path, changed) == set(ALERTS)
+
+
+@pytest.mark.long
+def test_the_wheel_has_the_alerts_and_the_dashboard(tmp_path):
+    command = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path)]
+    subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        shared = {Path(name).name: wheel.read(name) for name in wheel.namelist() if "/share/effect-outbox/" in name}
+    assert shared == {path.name: path.read_bytes() for path in (RULES, DASHBOARD)}
 
 
 def test_the_documented_scrape_gives_the_labels_that_alerts_and_scaling_select():

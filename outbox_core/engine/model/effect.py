@@ -465,6 +465,13 @@ class Origin(NamedTuple):
     """Whether the call was stored during a pause, only to keep its place in the order."""
 
 
+class Beginning(NamedTuple):
+    """The name and time of the first call that had a task's id, which `replace` has passed on."""
+
+    name: str
+    at: datetime
+
+
 class FirstCall(NamedTuple):
     """The call from which `outbox tasks again` has made a copy, directly or through other copies."""
 
@@ -653,6 +660,8 @@ class StoredCall:
     """Its position in its ordering key."""
     awaits_relay: datetime | None = None
     """When it was called, if earlier calls with its ordering key may wait in PostgreSQL."""
+    beginning: Beginning | None = None
+    """The first call with its id, if it has replaced another."""
 
 
 @dataclass(frozen=True, slots=True)

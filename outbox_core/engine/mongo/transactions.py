@@ -71,6 +71,7 @@ class MongoTransaction:
         self.session = session
         self._limits = limits
         self._committed = False
+        self.on_commit: list[Callable[[], None]] = []
 
     @unlocked_property
     def joining_database(self) -> Database[dict[str, Any]]:
@@ -96,6 +97,8 @@ class MongoTransaction:
                 time.sleep(_MAX_RETRY_DELAY)
             else:
                 self._committed = True
+                for callback in self.on_commit:
+                    callback()
                 return
 
 
@@ -348,6 +351,14 @@ def blocked_as_contention() -> Iterator[None]:
 def collection_in(transaction: Transaction | None, collection: Collection[Any]) -> Collection[Any]:
     """Return a collection on the transaction's client, which may be the caller's."""
     return transaction.database[collection.name] if isinstance(transaction, AdoptedTransaction) else collection
+
+
+def after_commit(transaction: Transaction, callback: Callable[[], None]) -> None:
+    """Call a function, which must not raise, once a transaction is known to have committed."""
+    if isinstance(transaction, AdoptedTransaction):
+        transaction.on_end(committed=callback)
+    elif isinstance(transaction, MongoTransaction):
+        transaction.on_commit.append(callback)
 
 
 def session_of(transaction: Transaction | None) -> ClientSession | None:

@@ -31,7 +31,9 @@ from outbox_core.engine.model.outcomes import DropReason, Failed, settlement
 from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, UNFINISHED, State
 from outbox_core.engine.model.stored_queues import StoredQueue
+from outbox_core.engine.mongo.transactions import after_commit
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
+from outbox_core.engine.store.endings import count_left_signals, count_outcome
 from outbox_core.engine.store.protocols import Marked
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.engine.telemetry.context import bound
@@ -216,6 +218,7 @@ class OutcomeWriter:
         for one in finished:
             one.follow_ons = ()
             self._note_settled(one)
+        count_left_signals(self._runtime.meters, committed.calls, committed.stored)
         self._announce(committed.calls, committed.stored, committed.resumptions)
         return committed.checks
 
@@ -259,6 +262,7 @@ class OutcomeWriter:
         one.written = True
         self.settled += 1
         self._runtime.meters.settled(one.job.effect, one.settlement, one.timing)
+        count_outcome(self._runtime.meters, one.job, one.settlement)
         if frees_permit(self._runtime, one.job):
             note_freed(self._runtime, one.job.effect)
         if one.settlement.edge.target is State.FAILED:
@@ -366,6 +370,9 @@ def settle_with(
         own = one.follow_ons
         if effect.effect_id in marked.revoked and not _has_beaten_deadline(effects, one, task):
             own = follow_ons_of_revoked(runtime.entropy, effect, one.settlement, own)
+        if effect.effect_id in marked.revoked and one.settlement.replaced_by:  # The write has ended it as revoked.
+            revoked = replace(one.settlement, outcome=DropReason.REVOKED.value)
+            after_commit(transaction, partial(count_outcome, runtime.meters, one.job, revoked))
         if task is not None:
             own = past_deadline(own) if task.is_overdue else own
             own = undoing.start_if_due(task, effect.queue, own, has_failed_itself=one.settlement.is_of_task)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.outcomes import TransitionValues
     from outbox_core.engine.model.states import Edge
+    from outbox_core.engine.telemetry.meters import Meters
 
 _T = TypeVar("_T")
 
@@ -49,6 +50,7 @@ class EffectCollections:
         limits: Limits,
         clock: Clock,
         entropy: Entropy,
+        meters: Meters,
         others: Sequence[str] = (),
     ) -> None:
         """Create a store for `tenant_id`. The methods that use `_tenants` also cover those in `others`."""
@@ -58,6 +60,7 @@ class EffectCollections:
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
+        self.meters = meters
         self._database = database
         self._effects = database[EFFECTS]
         self._runs = database[RUNS]
@@ -105,10 +108,10 @@ class EffectCollections:
 
     def _update_all(
         self, query: Mapping[str, Any], update: Sequence[Mapping[str, Any]], transaction: Transaction | None = None
-    ) -> None:
-        """Update the effects that match a filter on `_id`."""
+    ) -> int:
+        """Update the effects that match a filter on `_id`, and return their number."""
         with translated():
-            self._effects.update_many(query, update, hint=BY_ID, session=session_of(transaction))
+            return self._effects.update_many(query, update, hint=BY_ID, session=session_of(transaction)).matched_count
 
     def _update(
         self,

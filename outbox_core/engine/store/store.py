@@ -23,6 +23,7 @@ from outbox_core.engine.pauses.store.pauses_mongo import MongoPauseReads
 from outbox_core.engine.store.effects import MongoEffectStore
 from outbox_core.engine.store.maintenance import MongoMaintenance
 from outbox_core.engine.store.workers import MongoWorkers
+from outbox_core.engine.telemetry.meters import Meters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -66,6 +67,8 @@ class Store(Handle):
         self.limits = limits
         self.clock = clock
         self.entropy = entropy
+        self.meters = Meters()
+        """Counts the calls that end without a claim. A process sets it before it takes a tenant's handle."""
         self.transactions = TransactionsWithRelays(database, limits, callers or CallersSessions(database, clock))
         self.maintenance = MongoMaintenance(database, limits)
         self.pauses = MongoPauseReads(database)
@@ -97,7 +100,9 @@ class Tenant(Handle):
         self.tenant_id = tenant_id
         self.tenant_ids: Sequence[str] = [tenant_id]
         self.transactions = store.transactions
-        self.effects = MongoEffectStore(store.database, tenant_id, store.limits, store.clock, store.entropy)
+        self.effects = MongoEffectStore(
+            store.database, tenant_id, store.limits, store.clock, store.entropy, store.meters
+        )
 
     def pauses(self) -> frozenset[Scope]:
         """Read the active pauses that apply to the tenant's work. May raise TransientError."""
@@ -116,7 +121,9 @@ class Group(Handle):
         self.store = store
         self.tenant_ids = tenant_ids
         first, *others = tenant_ids
-        self.effects = MongoEffectStore(store.database, first, store.limits, store.clock, store.entropy, others)
+        self.effects = MongoEffectStore(
+            store.database, first, store.limits, store.clock, store.entropy, store.meters, others
+        )
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         """Read each tenant's active pauses, with one command. May raise TransientError."""

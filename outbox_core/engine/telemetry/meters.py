@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from outbox_core.common.checks import Finding
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.outcomes import Settlement
-    from outbox_core.engine.telemetry.task_runs import Timing
+    from outbox_core.engine.telemetry.task_runs import Series, Timing
 
 
 FAILURES_PER_MINUTE = 10
@@ -91,6 +91,9 @@ class Count(StrEnum):
     RUN_SECONDS = "run_seconds"
     """Total run time, by bot."""
 
+    CANCELLED = "cancelled"
+    """Cancelled calls, by name."""
+
     FAILED_CHECKS = "failed_checks"
     """Failures of checks in workers, by check."""
 
@@ -161,6 +164,9 @@ class Meters:
 
     def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:
         """Count a settlement that was written. `timing` is given if a task ran."""
+
+    def workflow_ended(self, series: Series, seconds: float) -> None:
+        """Count a workflow's whole duration under its outcome and name."""
 
 
 def _example_target(example_id: str) -> Target:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
 MAX_SERIES = 200
 """Maximum number of names, and of queues, that a process records and that the exporter labels."""
@@ -33,10 +33,17 @@ class By(StrEnum):
     TENANT = "tenant"
     BOT = "bot"
     BOT_QUEUE = "bot_queue"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    RAISED = "raised"
+    CANCELLED = "cancelled"
 
 
 OF_BOTS = {By.BOT: By.NAME, By.BOT_QUEUE: By.QUEUE}
 """The runs of bots and projections are stored apart, because the metrics and the JSON of tasks leave them out."""
+
+OF_WORKFLOWS = (By.SUCCEEDED, By.FAILED, By.RAISED, By.CANCELLED)
+"""The workflows of a name that have ended in this way. They have only totals, whose `run` is their whole duration."""
 
 
 class Series(NamedTuple):
@@ -145,6 +152,20 @@ class TaskCounts:
     complete: bool = True
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkflowMetrics:
+    """The state of the stored workflows. What would be zero is left out."""
+
+    waits: Mapping[tuple[str, str, str], timedelta] = field(default_factory=dict)
+    """The age of the oldest wait, by the task's name and the step's kind and name."""
+    held: Mapping[str, int] = field(default_factory=dict)
+    """The held calls, by name."""
+    unread: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    """The unread signals, by the name of the call that has them, and "window" or "line"."""
+    unread_ages: Mapping[tuple[str, str], timedelta] = field(default_factory=dict)
+    """The age of the oldest of those signals."""
+
+
 @dataclass(frozen=True, slots=True)
 class TaskMetrics:
     """Stored tasks by state, and all runs so far. Both have at most MAX_SERIES names and queues, and `_other`."""
@@ -157,3 +178,4 @@ class TaskMetrics:
     """A task's name, a version, the calls that need it, and the live workers that have it."""
     patches: Sequence[tuple[str, str, int, int, int]] = ()
     """A task's name, a patch, and the calls whose answer is true, false and not stored."""
+    workflows: WorkflowMetrics = field(default_factory=WorkflowMetrics)

@@ -21,16 +21,17 @@ from outbox_core.engine.model.dead_letters import LetterKind
 from outbox_core.engine.model.states import UNFINISHED, State
 from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.engine.telemetry.meters import REST, Alarm, Count
-from outbox_core.engine.telemetry.task_runs import By
+from outbox_core.engine.telemetry.task_runs import OF_WORKFLOWS, By
 from outbox_core.errors import OutboxError
 from outbox_core.operations.health.store.write_probe import MongoWriteProbe
+from outbox_core.operations.metrics.workflows import workflow_metrics
 from outbox_core.operations.overview import with_figure
 from outbox_core.operations.tasks.summary import task_metrics
 from outbox_core.operations.tasks.versions import exported_versions
 from outbox_core.tasks.states import STORED_STATES, TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from prometheus_client.core import Metric
 
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.telemetry.metrics import Overview, RelayBacklog
 
-    Figure = float | timedelta | Mapping[str, int] | Mapping[tuple[str, str], int]
+    Figure = float | timedelta | Mapping[Any, int] | Mapping[Any, timedelta]
 
 _log = logging.getLogger("outbox.metrics")
 _TICK_LATE = timedelta(seconds=15)
@@ -48,6 +49,9 @@ _BUSY_SHARE = 10
 
 BUCKETS = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1_200, 3_000, 10_000, inf)
 """The exported bounds. Each finite one is a stored bound, so its count is exact."""
+
+WORKFLOW_BUCKETS = (1, 5, 30, 120, 600, 1_200, 3_500, 10_000, 30_000, 85_000, 250_000, 600_000, inf)
+"""The same for workflows, which can take days."""
 
 _STORED_STATES = [state.value for state in TaskState if STORED_STATES[state] != (State.DONE,)]
 _NAMES = {By.NAME: ("outbox_tasks", "outbox_task"), By.QUEUE: ("outbox_queue_tasks", "outbox_queue")}
@@ -183,6 +187,34 @@ GAUGES = (
         figure=lambda overview: overview.schedules.failing,
     ),
     Gauge(
+        "outbox_oldest_wait_seconds",
+        "tasks",
+        "How long the oldest suspended call of a task has waited in a step. Ids in the step's name are replaced by *.",
+        ("name", "kind", "step"),
+        lambda overview: overview.tasks.workflows.waits,
+    ),
+    Gauge(
+        "outbox_held_workflows",
+        "tasks",
+        "Calls that are held because their runs have left their path, by name.",
+        ("name",),
+        lambda overview: overview.tasks.workflows.held,
+    ),
+    Gauge(
+        "outbox_unread_signals",
+        "tasks",
+        "Signals that wait in a call's window or in a line, by the name of the call that has them.",
+        ("name", "place"),
+        lambda overview: overview.tasks.workflows.unread,
+    ),
+    Gauge(
+        "outbox_oldest_unread_signal_seconds",
+        "tasks",
+        "Age of the oldest unread signal.",
+        ("name", "place"),
+        lambda overview: overview.tasks.workflows.unread_ages,
+    ),
+    Gauge(
         "outbox_alarms",
         "alarms",
         "Active alarm conditions, by alarm.",
@@ -200,6 +232,7 @@ COUNTERS: dict[Count, tuple[str, str, str]] = {
     Count.SETTLED: ("outbox_settled", "Outcomes recorded, by state transition.", "edge"),
     Count.RUNS: ("outbox_runs", "Finished runs, by task or bot.", "bot"),
     Count.RUN_SECONDS: ("outbox_run_seconds", "Total run time in seconds, by task or bot.", "bot"),
+    Count.CANCELLED: ("outbox_cancelled", "Calls that were cancelled, revoked or terminated, or have expired.", "name"),
 }
 """Metric name (without `_total`), help text and label name of each worker counter."""
 
@@ -249,10 +282,14 @@ def exported(outbox: OperatorMethods, top: int) -> Overview:
         found = exported_versions(outbox.store)
         return replace(overview.tasks, versions=found.versions, patches=found.patches)
 
+    def add_workflows() -> TaskMetrics:
+        return replace(overview.tasks, workflows=workflow_metrics(outbox.store, overview.tasks, overview.now))
+
     overview = with_figure(outbox.overview(top), "tasks", read_tasks)
     if not outbox.settings.uses_mongo:
         return overview
-    overview = with_figure(overview, "tasks", add_versions)  # If this fails, the other figures of tasks are kept.
+    for add in (add_versions, add_workflows):  # If one fails, the earlier figures of tasks are kept.
+        overview = with_figure(overview, "tasks", add)
     return with_figure(overview, "writes_refused", partial(_are_writes_refused, outbox.store, overview))
 
 
@@ -363,6 +400,15 @@ def task_families(tasks: TaskMetrics) -> Iterator[Metric]:
         yield _histograms(f"{prefix}_wait_seconds", "Time from a task's due time to its start", label, waits)
         durations = {key: ended.run for key, ended in runs.items()}
         yield _histograms(f"{prefix}_run_seconds", "Duration of a task's run", label, durations)
+    workflows = HistogramMetricFamily(
+        "outbox_workflow_seconds", "Time from a workflow's first call to its end.", labels=("name", "outcome")
+    )
+    for series, ended in tasks.runs.items():
+        if series.by in OF_WORKFLOWS:
+            workflows.add_metric(
+                (series.key, series.by.value), _buckets(ended.run, WORKFLOW_BUCKETS), ended.run.seconds
+            )
+    yield workflows
     yield from _version_families(tasks)
 
 
@@ -388,6 +434,9 @@ def _version_families(tasks: TaskMetrics) -> Iterator[Metric]:
 def _histograms(name: str, documentation: str, label: str, histograms: Mapping[str, Histogram]) -> Metric:
     family = HistogramMetricFamily(name, f"{documentation}, by {label}.", labels=(label,))
     for key, histogram in histograms.items():
-        buckets = [(floatToGoString(bound), histogram.at_most(bound)) for bound in BUCKETS]  # type: ignore[no-untyped-call]
-        family.add_metric((key,), buckets, histogram.seconds)
+        family.add_metric((key,), _buckets(histogram, BUCKETS), histogram.seconds)
     return family
+
+
+def _buckets(histogram: Histogram, bounds: Sequence[float]) -> list[tuple[str, float]]:
+    return [(floatToGoString(bound), histogram.at_most(bound)) for bound in bounds]  # type: ignore[no-untyped-call]

@@ -40,15 +40,10 @@ def summary_fields(signal_id: str) -> dict[str, Any]:
     """Return a projection that describes a task's signals and steps, and whose size does not grow with them."""
     signals, steps = entries_of("signals"), entries_of("steps")
     sizes = [{"$strLenBytes": text_of(f"$$this.v.{name}", "")} for name in ("value", "call")]
-    # The last entry with a key wins, so each signal that a step has taken becomes null.
-    taken = _each(steps, {"k": text_of("$$this.v.signal", "none"), "v": None})
-    by_position = {"$arrayToObject": {"$concatArrays": [signals, taken]}}
-    has_taken = {"$filter": {"input": steps, "cond": {"$and": [{"$gte": ["$$this.v.signal", 0]}, _LACKS_SIGNAL]}}}
-    entries = {"$cond": [{"$size": has_taken}, {"$objectToArray": by_position}, signals]}
     summary: dict[str, Any] = {"count": {"$size": "$$unread"}, "bytes": {"$sum": _each("$$unread", {"$add": sizes})}}
     fields: dict[str, Any] = {
         "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
-        "unread": {"$let": {"vars": {"unread": {"$filter": {"input": entries, "cond": "$$this.v"}}}, "in": summary}},
+        "unread": {"$let": {"vars": {"unread": unread_entries()}, "in": summary}},
         "is_closed": IS_CLOSED,
         "is_ending": IS_ENDING,
     }
@@ -60,6 +55,17 @@ def summary_fields(signal_id: str) -> dict[str, Any]:
 
 
 _LACKS_SIGNAL = {"$not": ["$$this.v.taken"]}
+
+
+def unread_entries() -> dict[str, Any]:
+    """Return the expression for the positions and values of the signals that no step has taken."""
+    signals, steps = entries_of("signals"), entries_of("steps")
+    # The last entry with a key wins, so each signal that a step has taken becomes null.
+    taken = _each(steps, {"k": text_of("$$this.v.signal", "none"), "v": None})
+    by_position = {"$arrayToObject": {"$concatArrays": [signals, taken]}}
+    has_taken = {"$filter": {"input": steps, "cond": {"$and": [{"$gte": ["$$this.v.signal", 0]}, _LACKS_SIGNAL]}}}
+    entries = {"$cond": [{"$size": has_taken}, {"$objectToArray": by_position}, signals]}
+    return {"$filter": {"input": entries, "cond": "$$this.v"}}
 
 
 def takes_signal(signals: int, size: int) -> dict[str, Any]:

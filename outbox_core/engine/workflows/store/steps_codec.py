@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pydantic import TypeAdapter
 
-from outbox_core.common.payload import stored_text
+from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.engine.keys.turns import UNSHARED
 from outbox_core.engine.model.chunks import chunk_ids
+from outbox_core.engine.model.effect import Beginning
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
@@ -28,9 +29,12 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import FailedSteps, Wait
 
+BEGINNING = "beginning"
+"""The field with the `Beginning` of a task that has replaced another."""
+
 WORKFLOW_FIELDS = (
     "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
-    "unreached", "undos", "undone_by", "moves_signals", "had_read_signal", "waiting_lines", *RUN_NOTES,
+    "unreached", "undos", "undone_by", "moves_signals", "had_read_signal", "waiting_lines", BEGINNING, *RUN_NOTES,
 )  # fmt: skip
 CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
 """A filter for the replaced tasks that wait for the last task of a canvas to take over their ids."""
@@ -99,6 +103,15 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
     if not {step.signal for step in workflow.steps.values() if not step.taken} <= {None, *workflow.signals}:
         raise ValueError("a step has taken a signal that is not stored")
     return replace(workflow, open_wait=read_open_wait(document))
+
+
+def read_beginning(task: Mapping[str, Any]) -> Beginning | None:
+    """Return the first call that had a task's id, which may be the task itself, or None if its time is damaged."""
+    stored = task.get(BEGINNING)
+    if isinstance(stored, dict) and (at := stored_time(stored, "at")):
+        return Beginning(stored_text(stored, "name"), at)
+    at = stored_time(task, "first_created_at") or stored_time(task, "created_at")
+    return Beginning(stored_text(task, "bot_id"), at) if at else None
 
 
 def step_update(
@@ -199,6 +212,8 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     The fields include the progress, the unread signals, and the undos with the chunks of their results.
     """
     fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
+    if beginning := read_beginning(replaced):
+        fields[BEGINNING] = beginning._asdict()
     if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
         fields["first_replaced_by"] = first_ids
     fields |= {name: text for name in ("unique_key", "progress") if (text := stored_text(replaced, name))}

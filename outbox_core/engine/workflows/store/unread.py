@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
+from outbox_core.engine.store.endings import count_left_signals
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ def leave_signals(effects: MongoEffectStore, effect_ids: Sequence[str]) -> None:
 def pass_signals_on(effects: MongoEffectStore, task: StoredEffect, workflow: Workflow) -> dict[int, NewTask]:
     """Store and return the calls for an ended task's unread signals, and wake the lines that wait for it."""
     if calls := effects.calls_for_unread(task, workflow, workflow.signals):
-        effects.enqueue(list(calls.values()))
+        count_left_signals(effects.meters, calls.values(), effects.enqueue(list(calls.values())))
         effects.remove_signals(task, list(calls))
     if workflow.waiting_lines:
         effects.release_lines(task, workflow)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pymongo
@@ -20,7 +21,9 @@ from outbox_core.engine.mongo.client import UnlessIndexIsPending, estimated_now
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
+from outbox_core.engine.mongo.transactions import after_commit
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
+from outbox_core.engine.store.endings import count_cancelled
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update
 from outbox_core.engine.workflows.store.steps_codec import reply_key
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.engine.store.store import Tenant
     from outbox_core.engine.workflows.places import Place
     from outbox_core.tasks.store.ended import Document
 
@@ -48,6 +52,10 @@ SENDING = timedelta(minutes=5)
 class ErasingTasks(NeededTasks):
     """The methods for erasure."""
 
+    def __init__(self, tenant: Tenant) -> None:
+        super().__init__(tenant)
+        self._meters = tenant.store.meters
+
     def erase(self, rows: Sequence[StoredEffect], transaction: Transaction) -> Sequence[StoredEffect]:
         """Erase those that have ended, with the copies of their data. Returns them as they were."""
         session = transaction.session
@@ -60,6 +68,8 @@ class ErasingTasks(NeededTasks):
             discarded = edge_filter(DISCARD, self._tenant, [row.effect_id for row in ended])
             discard = edge_update(DISCARD, TransitionValues(outcome=DISCARDED))
             self._effects.update_many(discarded, discard, hint=BY_ID, session=session)
+            failed = [row.document for row in ended if row.state == State.FAILED]
+            after_commit(transaction, partial(count_cancelled, self._meters, failed, estimated_now(self._database)))
             self._effects.update_many(query, [{"$set": ERASE}], hint=BY_ID, session=session)
             accumulators = self._erase_accumulated(ended, transaction)
             tasks = [*ended, *accumulators]

@@ -24,7 +24,7 @@ class MongoAdministeredEffects(MongoEffectStore, Listing, Changes, Operations):
 
     def __init__(self, tenant: Tenant) -> None:
         store = tenant.store
-        super().__init__(store.database, tenant.tenant_id, store.limits, store.clock, store.entropy)
+        super().__init__(store.database, tenant.tenant_id, store.limits, store.clock, store.entropy, store.meters)
         self._parameters = store.part(KnownParameters)
 
     def _as_stored(self, document: Mapping[str, Any]) -> StoredEffect:

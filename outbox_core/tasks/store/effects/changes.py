@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, require_own
@@ -36,10 +37,11 @@ from outbox_core.engine.mongo.documents import ids_of, raw, readable
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import insert_all
-from outbox_core.engine.mongo.transactions import session_of
+from outbox_core.engine.mongo.transactions import after_commit, session_of
 from outbox_core.engine.store.audit import audit_document, audited, write_audits
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
+from outbox_core.engine.store.endings import CANCELLED_FIELDS, count_cancelled
 from outbox_core.engine.store.relatives import stop_marks
 from outbox_core.engine.store.transitions_codec import NOW, despite_update, edge_filter, edge_update, revoke_update
 from outbox_core.engine.workflows.paths import step_label
@@ -63,6 +65,7 @@ NO_DEAD_EVENTS = {"kind": {"$ne": DEAD_EVENT}}
 DEAD_EVENTS = {"kind": DEAD_EVENT}
 
 _AUDIT_FIELDS = {**dict.fromkeys(("seq", "event_id", "kind", "error_class", "attempts"), 1), "now": NOW}
+_AUDIT_FIELDS |= CANCELLED_FIELDS
 _RUN_UNLESS_CLAIMED = replace(states.RUN_NOW, sources=(State.PENDING, State.PAUSED, State.BLOCKED))
 
 
@@ -292,6 +295,8 @@ class Changes(EffectCollections):
         ]
         if result.matched_count != len(effects) or not write_audits(transaction, records):
             raise ContentionError("another operator changed it at the same time")
+        if change.outcome in {CANCELLED, DISCARDED}:
+            after_commit(transaction, partial(count_cancelled, self.meters, effects, effects[0]["now"]))
         return already_settled | {document_id(effect) for effect in effects}
 
     def _already_audited(

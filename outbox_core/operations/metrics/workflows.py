@@ -1,0 +1,70 @@
+"""What the stored workflows wait for, which are held, and which have unread signals, with bounded labels."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import timedelta
+from typing import TYPE_CHECKING, TypeVar
+
+from outbox_core.engine.telemetry.labels import without_ids
+from outbox_core.engine.telemetry.meters import REST
+from outbox_core.engine.telemetry.task_runs import MAX_SERIES, OF_WORKFLOWS, By, WorkflowMetrics
+from outbox_core.operations.metrics.store.workflows import MongoWorkflowCounts
+from outbox_core.operations.tasks.summary import EXPORT_BUDGET
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from outbox_core.engine.store.store import Store
+    from outbox_core.engine.telemetry.task_runs import TaskMetrics
+
+_K = TypeVar("_K")
+
+MAX_STEP_LABELS = 20
+"""How many steps of one task and kind get their own label. Ids that are only letters are not recognized as such."""
+
+PLAIN_BACKLOG = 10_000
+"""A task with more calls than this is not read, unless it is known to be a workflow."""
+
+
+def workflow_metrics(store: Store, tasks: TaskMetrics, now: datetime) -> WorkflowMetrics:
+    """Read the figures as of the server time `now`."""
+    counts = store.part(MongoWorkflowCounts)
+    windows = counts.calls(_plain_backlogs(tasks), MAX_STEP_LABELS + 1, EXPORT_BUDGET)
+    names = sorted({one.name for one in windows if one.waits or one.held or one.unread})
+    labels = {name: name for name in names[:MAX_SERIES]}
+    waits: dict[tuple[str, str, str], timedelta] = {}
+    held: Counter[str] = Counter()
+    unread: Counter[tuple[str, str]] = Counter()
+    ages: dict[tuple[str, str], timedelta] = {}
+    for one in windows:
+        name = labels.get(one.name, REST)
+        held[name] += one.held
+        for position, (target, since) in enumerate(one.waits):
+            kind, _, step = target.partition(":")
+            has_label = position < MAX_STEP_LABELS and one.name in labels
+            _keep_longest(waits, (name, kind, without_ids(step) if has_label else REST), now - since)
+    for place, found in (("window", windows), ("line", counts.lines(EXPORT_BUDGET))):
+        for one in found:
+            key = (one.name if place == "line" else labels.get(one.name, REST), place)
+            unread[key] += one.unread
+            if one.sent_at:
+                _keep_longest(ages, key, now - one.sent_at)
+    return WorkflowMetrics(waits=waits, held=+held, unread=+unread, unread_ages=ages)
+
+
+def _plain_backlogs(tasks: TaskMetrics) -> list[str]:
+    """Return the tasks with many calls, of which none is suspended or has ever ended as a workflow."""
+    workflows = {series.key for series in tasks.runs if series.by in OF_WORKFLOWS}
+    return [
+        series.key
+        for series, states in tasks.stored.items()
+        if series.by is By.NAME
+        and sum(states.values()) > PLAIN_BACKLOG
+        and not (states.get(TaskState.SUSPENDED) or series.key in workflows)
+    ]
+
+
+def _keep_longest(ages: dict[_K, timedelta], key: _K, age: timedelta) -> None:
+    ages[key] = max(age, ages.get(key, timedelta(0)))
