@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from contextlib import AbstractContextManager
 
 
@@ -29,6 +30,11 @@ class Transaction(Protocol):
 def is_in_memory(transaction: Transaction) -> bool:
     """Return whether a transaction's session and database are stand-ins, which applications do not get."""
     return getattr(transaction.session, "in_memory", False) is True
+
+
+def after_commit(transaction: Transaction, callback: Callable[[], None]) -> None:
+    """Call a function, which must not raise, once a transaction on MongoDB is known to have committed."""
+    cast("Any", transaction).after_commit(callback)
 
 
 class OwnTransactions(Protocol):

@@ -11,9 +11,10 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.background import OutboxThread
-from outbox_core.common.ids import is_built_in
+from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.engine.model.outcomes import ENQUEUED, DropReason, bounded
-from outbox_core.engine.model.states import DONE
+from outbox_core.engine.model.states import DONE, REFUSE_SIGNAL
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.telemetry.context import LogThrottle
 from outbox_core.engine.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised
 from outbox_core.engine.telemetry.task_runs import MAX_SERIES, By, Runs, Series
@@ -23,9 +24,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.common.system import Clock
-    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.effect import Effect, NewTask
     from outbox_core.engine.model.outcomes import Settlement
-    from outbox_core.engine.telemetry.meters import Target
+    from outbox_core.engine.telemetry.meters import Target, WorkflowOutcome
     from outbox_core.engine.telemetry.task_runs import Timing
     from outbox_core.telemetry.metrics import MeterWrites
 
@@ -110,10 +111,20 @@ class StoredMeters(Meters):
             runs.wait.observe(timing.wait)
             runs.run.observe(timing.run)
 
-    def workflow_ended(self, series: Series, seconds: float) -> None:
-        """Add a workflow's duration to the buffer."""
+    def left_signal(self, call: NewTask) -> None:
+        """Count the call as an error, and in the recent activity."""
+        self.count(Count.SETTLED, 1, REFUSE_SIGNAL.name)
         with self._lock:
-            self._runs[(Series(series.by, self._label(series.by, series.key)),)].run.observe(seconds)
+            queue = self._label(By.QUEUE, StoredQueue.parse(call.queue).name)
+            self._runs[Series(By.NAME, call.bot_id), Series(By.QUEUE, queue)].errors += 1
+            self._failed += 1
+            self._failures.append(Failure(task_key(call.tenant_id, call.task_id), call.bot_id, call.error[:200]))
+
+    def workflow_ended(self, name: str, outcome: WorkflowOutcome, seconds: float) -> None:
+        """Add a workflow's duration to the buffer."""
+        by = By(outcome)
+        with self._lock:
+            self._runs[(Series(by, self._label(by, name)),)].run.observe(seconds)
             self._ensure_thread()
 
     def _label(self, by: By, key: str) -> str:

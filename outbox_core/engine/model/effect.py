@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex
 
 from outbox_core.common.ids import ALL_TENANTS, dead_event_key, is_text, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
-from outbox_core.common.payload import require_json
+from outbox_core.common.payload import require_json, stored_text, stored_time
 from outbox_core.common.tags import only_tags
 from outbox_core.engine.model import states
 from outbox_core.engine.model.chunks import is_large
@@ -470,6 +470,19 @@ class Beginning(NamedTuple):
 
     name: str
     at: datetime
+
+
+BEGINNING = "beginning"
+"""The field with the `Beginning` of a task that has replaced another."""
+
+
+def read_beginning(task: Mapping[str, Any]) -> Beginning | None:
+    """Return the first call that had a task's id, which may be the task itself, or None if its time is damaged."""
+    stored = task.get(BEGINNING)
+    if isinstance(stored, dict) and (at := stored_time(stored, "at")):
+        return Beginning(stored_text(stored, "name"), at)
+    at = stored_time(task, "first_created_at") or stored_time(task, "created_at")
+    return Beginning(stored_text(task, "bot_id"), at) if at else None
 
 
 class FirstCall(NamedTuple):

@@ -71,12 +71,15 @@ class MongoTransaction:
         self.session = session
         self._limits = limits
         self._committed = False
-        self.on_commit: list[Callable[[], None]] = []
+        self._on_commit: list[Callable[[], None]] = []
 
     @unlocked_property
     def joining_database(self) -> Database[dict[str, Any]]:
         """The handle for the application, whose reads join this transaction without being given its session."""
         return for_application(self.database)
+
+    def after_commit(self, callback: Callable[[], None]) -> None:
+        self._on_commit.append(callback)
 
     def commit(self) -> None:
         if self._committed:
@@ -97,7 +100,7 @@ class MongoTransaction:
                 time.sleep(_MAX_RETRY_DELAY)
             else:
                 self._committed = True
-                for callback in self.on_commit:
+                for callback in self._on_commit:
                     callback()
                 return
 
@@ -125,6 +128,9 @@ class AdoptedTransaction:
             end.committed.append(committed)
         if failed is not None:
             end.failed.append(failed)
+
+    def after_commit(self, callback: Callable[[], None]) -> None:
+        self.on_end(committed=callback)
 
     def note_staged(self, tenant_id: str, events: Sequence[Any]) -> None:
         """Remember, until the transaction ends, the events that it has staged for a tenant. No I/O."""
@@ -351,14 +357,6 @@ def blocked_as_contention() -> Iterator[None]:
 def collection_in(transaction: Transaction | None, collection: Collection[Any]) -> Collection[Any]:
     """Return a collection on the transaction's client, which may be the caller's."""
     return transaction.database[collection.name] if isinstance(transaction, AdoptedTransaction) else collection
-
-
-def after_commit(transaction: Transaction, callback: Callable[[], None]) -> None:
-    """Call a function, which must not raise, once a transaction is known to have committed."""
-    if isinstance(transaction, AdoptedTransaction):
-        transaction.on_end(committed=callback)
-    elif isinstance(transaction, MongoTransaction):
-        transaction.on_commit.append(callback)
 
 
 def session_of(transaction: Transaction | None) -> ClientSession | None:

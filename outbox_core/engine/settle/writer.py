@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.common.transactions import after_commit
 from outbox_core.engine.limits.claiming.refunds import announce_finished, note_freed
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import LAUNCH_KEYS
@@ -31,12 +32,11 @@ from outbox_core.engine.model.outcomes import DropReason, Failed, settlement
 from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, UNFINISHED, State
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.mongo.transactions import after_commit
 from outbox_core.engine.settle.starting import Starting, start_none, startable_calls
-from outbox_core.engine.store.endings import count_left_signals, count_outcome
 from outbox_core.engine.store.protocols import Marked
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.engine.telemetry.context import bound
+from outbox_core.engine.telemetry.endings import count_left_signals, count_outcome
 from outbox_core.engine.telemetry.meters import Count
 from outbox_core.engine.workflows.chord_writes import ChordEnded
 from outbox_core.engine.workflows.chords import (

@@ -5,16 +5,16 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from outbox_core.common.ids import TASKS, split_key
 from outbox_core.engine.telemetry.context import log_context
 
 if TYPE_CHECKING:
     from outbox_core.common.checks import Finding
-    from outbox_core.engine.model.effect import Effect
+    from outbox_core.engine.model.effect import Effect, NewTask
     from outbox_core.engine.model.outcomes import Settlement
-    from outbox_core.engine.telemetry.task_runs import Series, Timing
+    from outbox_core.engine.telemetry.task_runs import Timing
 
 
 FAILURES_PER_MINUTE = 10
@@ -24,6 +24,9 @@ LASTING_FAILURE_S = 60.0
 
 REST = "_other"
 """The label that aggregates everything outside the top entries."""
+
+
+WorkflowOutcome = Literal["succeeded", "failed", "raised", "cancelled"]
 
 
 class Failure(NamedTuple):
@@ -165,8 +168,11 @@ class Meters:
     def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:
         """Count a settlement that was written. `timing` is given if a task ran."""
 
-    def workflow_ended(self, series: Series, seconds: float) -> None:
-        """Count a workflow's whole duration under its outcome and name."""
+    def left_signal(self, call: NewTask) -> None:
+        """Count the call of a signal that was stored as failed, like a signal that was refused in its line."""
+
+    def workflow_ended(self, name: str, outcome: WorkflowOutcome, seconds: float) -> None:
+        """Count a workflow's whole duration."""
 
 
 def _example_target(example_id: str) -> Target:

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pydantic import TypeAdapter
 
-from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.turns import UNSHARED
 from outbox_core.engine.model.chunks import chunk_ids
-from outbox_core.engine.model.effect import Beginning
+from outbox_core.engine.model.effect import BEGINNING, read_beginning
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
@@ -28,9 +28,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.pages import Ranges
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import FailedSteps, Wait
-
-BEGINNING = "beginning"
-"""The field with the `Beginning` of a task that has replaced another."""
 
 WORKFLOW_FIELDS = (
     "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
@@ -103,15 +100,6 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
     if not {step.signal for step in workflow.steps.values() if not step.taken} <= {None, *workflow.signals}:
         raise ValueError("a step has taken a signal that is not stored")
     return replace(workflow, open_wait=read_open_wait(document))
-
-
-def read_beginning(task: Mapping[str, Any]) -> Beginning | None:
-    """Return the first call that had a task's id, which may be the task itself, or None if its time is damaged."""
-    stored = task.get(BEGINNING)
-    if isinstance(stored, dict) and (at := stored_time(stored, "at")):
-        return Beginning(stored_text(stored, "name"), at)
-    at = stored_time(task, "first_created_at") or stored_time(task, "created_at")
-    return Beginning(stored_text(task, "bot_id"), at) if at else None
 
 
 def step_update(

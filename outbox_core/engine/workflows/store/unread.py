@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
-from outbox_core.engine.store.endings import count_left_signals
+from outbox_core.engine.telemetry.endings import count_left_signals
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:

@@ -11,6 +11,7 @@ import pymongo
 
 from outbox_core.common.ids import OWN_TASKS, join_key, split_key
 from outbox_core.common.payload import stored_ids, stored_text
+from outbox_core.common.transactions import after_commit
 from outbox_core.engine.model.chunks import CHUNK_CHECK
 from outbox_core.engine.model.effect import ACCUMULATE, TASK
 from outbox_core.engine.model.order import EPOCH
@@ -21,11 +22,10 @@ from outbox_core.engine.mongo.client import UnlessIndexIsPending, estimated_now
 from outbox_core.engine.mongo.decoding import prefix_range
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
-from outbox_core.engine.mongo.transactions import after_commit
 from outbox_core.engine.store.chunks import CHUNKS, unlisted_chunks
-from outbox_core.engine.store.endings import count_cancelled
 from outbox_core.engine.store.results_codec import RESULTS, result_key
 from outbox_core.engine.store.transitions_codec import NOW, edge_filter, edge_update
+from outbox_core.engine.telemetry.endings import count_cancelled
 from outbox_core.engine.workflows.store.steps_codec import reply_key
 from outbox_core.operations.tasks.store.retention import NeededTasks
 from outbox_core.tasks.output.store.pages import OUTPUT, erase_output
@@ -68,8 +68,8 @@ class ErasingTasks(NeededTasks):
             discarded = edge_filter(DISCARD, self._tenant, [row.effect_id for row in ended])
             discard = edge_update(DISCARD, TransitionValues(outcome=DISCARDED))
             self._effects.update_many(discarded, discard, hint=BY_ID, session=session)
-            failed = [row.document for row in ended if row.state == State.FAILED]
-            after_commit(transaction, partial(count_cancelled, self._meters, failed, estimated_now(self._database)))
+            if failed := [row.document for row in ended if row.state == State.FAILED]:
+                after_commit(transaction, partial(count_cancelled, self._meters, failed, estimated_now(self._database)))
             self._effects.update_many(query, [{"$set": ERASE}], hint=BY_ID, session=session)
             accumulators = self._erase_accumulated(ended, transaction)
             tasks = [*ended, *accumulators]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.common.payload import stored_text
+from outbox_core.common.transactions import after_commit
 from outbox_core.engine.model import states
 from outbox_core.engine.model.dead_letters import (
     AUDIT_CANCELLED,
@@ -37,13 +38,13 @@ from outbox_core.engine.mongo.documents import ids_of, raw, readable
 from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID
 from outbox_core.engine.mongo.inserts import insert_all
-from outbox_core.engine.mongo.transactions import after_commit, session_of
+from outbox_core.engine.mongo.transactions import session_of
 from outbox_core.engine.store.audit import audit_document, audited, write_audits
 from outbox_core.engine.store.base import EffectCollections
 from outbox_core.engine.store.effects_codec import EFFECTS, effect_document
-from outbox_core.engine.store.endings import CANCELLED_FIELDS, count_cancelled
 from outbox_core.engine.store.relatives import stop_marks
 from outbox_core.engine.store.transitions_codec import NOW, despite_update, edge_filter, edge_update, revoke_update
+from outbox_core.engine.telemetry.endings import CANCELLED_FIELDS, count_cancelled
 from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import FailedSteps
 from outbox_core.engine.workflows.store.paths_codec import ACCEPTANCE

@@ -13,14 +13,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.engine.model.effect import Beginning
-from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED, Settlement
-from outbox_core.engine.model.states import REFUSE_SIGNAL, State
+from outbox_core.engine.model.effect import BEGINNING, Beginning, read_beginning
+from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED
+from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
-from outbox_core.engine.store.effects_codec import decode_as_claimed, task_document
 from outbox_core.engine.telemetry.meters import Count
-from outbox_core.engine.telemetry.task_runs import By, Series
-from outbox_core.engine.workflows.store.steps_codec import BEGINNING, read_beginning
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -28,7 +25,8 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.effect import Enqueued, NewTask
     from outbox_core.engine.model.job import Job
-    from outbox_core.engine.telemetry.meters import Meters
+    from outbox_core.engine.model.outcomes import Settlement
+    from outbox_core.engine.telemetry.meters import Meters, WorkflowOutcome
 
 CANCELLED_FIELDS = {
     **dict.fromkeys(("bot_id", "state", "created_at", "first_created_at", BEGINNING), 1),
@@ -42,14 +40,18 @@ def count_outcome(meters: Meters, job: Job, settlement: Settlement) -> None:
     if not settlement.is_end:
         return
     effect, call = job.effect, job.effect.call
+    ending: WorkflowOutcome
     if settlement.outcome in CANCELLED_OUTCOMES:
-        ending = By.CANCELLED
+        ending = "cancelled"
         _count_cancellation(meters, effect.name)
     elif settlement.edge.target is State.FAILED:
-        ending = By.FAILED
+        ending = "failed"
     else:
-        ending = By.RAISED if settlement.outcome == RAISED else By.SUCCEEDED
-    if call and (job.result.has_steps or settlement.replaced_by or call.beginning or _has_stored_steps(job)):
+        ending = "raised" if settlement.outcome == RAISED else "succeeded"
+    if call is None:
+        return
+    has_steps = job.result.has_steps or (call.workflow and call.workflow.steps)
+    if has_steps or settlement.replaced_by or call.beginning:
         own = Beginning(effect.name, effect.first_created_at or effect.created_at)
         _measure(meters, call.beginning or own, ending, job.now())
 
@@ -59,22 +61,17 @@ def count_cancelled(meters: Meters, documents: Iterable[Mapping[str, Any]], now:
     for document in documents:
         call = StoredEffect(document)
         _count_cancellation(meters, call.name)
-        is_workflow = document.get("steps") or BEGINNING in document or call.state == State.DONE
+        was_replaced = BEGINNING in document or call.state == State.DONE  # A done call waited for its canvas.
+        is_workflow = was_replaced or document.get("steps")
         if is_workflow and call.state != State.FAILED and (beginning := read_beginning(document)):
-            _measure(meters, beginning, By.CANCELLED, now)
+            _measure(meters, beginning, "cancelled", now)
 
 
 def count_left_signals(meters: Meters, calls: Iterable[NewTask], stored: Enqueued) -> None:
     """Count as failures the calls that were stored as failed, which hold the signals that an entity has left."""
     for call in calls:
         if call.error and call.task_id not in stored.duplicates:
-            effect = decode_as_claimed(StoredEffect(task_document(call, stored.at, {}, 0)))
-            meters.settled(effect, Settlement(edge=REFUSE_SIGNAL, error=call.error))
-
-
-def _has_stored_steps(job: Job) -> bool:
-    call = job.effect.call
-    return bool(call and call.workflow and call.workflow.steps)
+            meters.left_signal(call)
 
 
 def _count_cancellation(meters: Meters, name: str) -> None:
@@ -82,6 +79,6 @@ def _count_cancellation(meters: Meters, name: str) -> None:
         meters.count(Count.CANCELLED, 1, name)
 
 
-def _measure(meters: Meters, beginning: Beginning, ending: By, now: datetime) -> None:
+def _measure(meters: Meters, beginning: Beginning, ending: WorkflowOutcome, now: datetime) -> None:
     if not is_built_in(beginning.name):
-        meters.workflow_ended(Series(ending, beginning.name), max(0.0, (now - beginning.at).total_seconds()))
+        meters.workflow_ended(beginning.name, ending, max(0.0, (now - beginning.at).total_seconds()))
