@@ -71,11 +71,15 @@ class MongoTransaction:
         self.session = session
         self._limits = limits
         self._committed = False
+        self._on_commit: list[Callable[[], None]] = []
 
     @unlocked_property
     def joining_database(self) -> Database[dict[str, Any]]:
         """The handle for the application, whose reads join this transaction without being given its session."""
         return for_application(self.database)
+
+    def after_commit(self, callback: Callable[[], None]) -> None:
+        self._on_commit.append(callback)
 
     def commit(self) -> None:
         if self._committed:
@@ -96,6 +100,8 @@ class MongoTransaction:
                 time.sleep(_MAX_RETRY_DELAY)
             else:
                 self._committed = True
+                for callback in self._on_commit:
+                    callback()
                 return
 
 
@@ -122,6 +128,9 @@ class AdoptedTransaction:
             end.committed.append(committed)
         if failed is not None:
             end.failed.append(failed)
+
+    def after_commit(self, callback: Callable[[], None]) -> None:
+        self.on_end(committed=callback)
 
     def note_staged(self, tenant_id: str, events: Sequence[Any]) -> None:
         """Remember, until the transaction ends, the events that it has staged for a tenant. No I/O."""

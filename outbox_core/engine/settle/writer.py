@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.common.transactions import after_commit
 from outbox_core.engine.limits.claiming.refunds import announce_finished, note_freed
 from outbox_core.engine.model.effect import DueEffect
 from outbox_core.engine.model.flow import LAUNCH_KEYS
@@ -35,6 +36,7 @@ from outbox_core.engine.settle.starting import Starting, start_none, startable_c
 from outbox_core.engine.store.protocols import Marked
 from outbox_core.engine.store.unblocking import unblock
 from outbox_core.engine.telemetry.context import bound
+from outbox_core.engine.telemetry.endings import count_left_signals, count_outcome
 from outbox_core.engine.telemetry.meters import Count
 from outbox_core.engine.workflows.chord_writes import ChordEnded
 from outbox_core.engine.workflows.chords import (
@@ -216,6 +218,7 @@ class OutcomeWriter:
         for one in finished:
             one.follow_ons = ()
             self._note_settled(one)
+        count_left_signals(self._runtime.meters, committed.calls, committed.stored)
         self._announce(committed.calls, committed.stored, committed.resumptions)
         return committed.checks
 
@@ -259,6 +262,7 @@ class OutcomeWriter:
         one.written = True
         self.settled += 1
         self._runtime.meters.settled(one.job.effect, one.settlement, one.timing)
+        count_outcome(self._runtime.meters, one.job, one.settlement)
         if frees_permit(self._runtime, one.job):
             note_freed(self._runtime, one.job.effect)
         if one.settlement.edge.target is State.FAILED:
@@ -366,6 +370,9 @@ def settle_with(
         own = one.follow_ons
         if effect.effect_id in marked.revoked and not _has_beaten_deadline(effects, one, task):
             own = follow_ons_of_revoked(runtime.entropy, effect, one.settlement, own)
+        if effect.effect_id in marked.revoked and one.settlement.replaced_by:  # The write has ended it as revoked.
+            revoked = replace(one.settlement, outcome=DropReason.REVOKED.value)
+            after_commit(transaction, partial(count_outcome, runtime.meters, one.job, revoked))
         if task is not None:
             own = past_deadline(own) if task.is_overdue else own
             own = undoing.start_if_due(task, effect.queue, own, has_failed_itself=one.settlement.is_of_task)

@@ -11,6 +11,7 @@ from pydantic import TypeAdapter
 from outbox_core.common.payload import stored_text
 from outbox_core.engine.keys.turns import UNSHARED
 from outbox_core.engine.model.chunks import chunk_ids
+from outbox_core.engine.model.effect import BEGINNING, read_beginning
 from outbox_core.engine.model.outcomes import DropReason
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored_queues import StoredQueue
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 WORKFLOW_FIELDS = (
     "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
-    "unreached", "undos", "undone_by", "moves_signals", "had_read_signal", "waiting_lines", *RUN_NOTES,
+    "unreached", "undos", "undone_by", "moves_signals", "had_read_signal", "waiting_lines", BEGINNING, *RUN_NOTES,
 )  # fmt: skip
 CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
 """A filter for the replaced tasks that wait for the last task of a canvas to take over their ids."""
@@ -199,6 +200,8 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     The fields include the progress, the unread signals, and the undos with the chunks of their results.
     """
     fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
+    if beginning := read_beginning(replaced):
+        fields[BEGINNING] = beginning._asdict()
     if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
         fields["first_replaced_by"] = first_ids
     fields |= {name: text for name in ("unique_key", "progress") if (text := stored_text(replaced, name))}
