@@ -45,9 +45,17 @@ class ActionRun:
         return time.monotonic() - self.began
 
     @property
+    def shortfall(self) -> str:
+        """For an action that has ended, a sentence about the counted items that it has not found, or ""."""
+        return self.report.shortfall(self.total)
+
+    @property
     def is_complete(self) -> bool:
-        """Whether an action that has ended has done all that was asked."""
-        return not (self.report.failed or self.report.remains or self.result.result().startswith("Unchanged"))
+        """Whether an action that has ended has done all that was asked, and has nothing to warn about."""
+        report = self.report
+        has_left_work = not report.ended or report.failed or report.taken or report.remains or self.shortfall
+        is_unchanged = (report.until and not report.settled) or self.result.result().startswith("Unchanged")
+        return not (has_left_work or is_unchanged or report.warnings)
 
     def seconds_without_progress(self) -> float:
         """Return the time since a call of this method has last found new progress."""

@@ -26,11 +26,18 @@ def find(mongo_harness):
 
 @pytest.mark.usefixtures("effects")
 @pytest.mark.parametrize("dry_run", [True, False])
-def test_a_cancellation_counts_the_running_tasks_that_it_leaves(find, dry_run):
+def test_a_cancellation_warns_of_running_tasks_without_steps(find, dry_run):
+    assert find(tags=USER, state="scheduled").change("cancel", **OPERATOR, dry_run=dry_run).warnings == ()
     report = find(tags=USER).change("cancel", **OPERATOR, dry_run=dry_run)
     (warning,) = report.warnings
-    assert ("not cancelled (1)" in warning, "outbox tasks terminate" in warning, report.seen) == (True, True, 0)
-    assert find(tags=USER, state="scheduled").change("cancel", **OPERATOR, dry_run=dry_run).warnings == ()
+    assert ("run to their end" in warning, "outbox tasks terminate" in warning, report.settled) == (True, True, 1)
+
+
+@pytest.mark.usefixtures("effects")
+@pytest.mark.parametrize(("pool", "warnings"), [("threads", 1), ("prefork", 0)])
+def test_a_termination_warns_of_a_pool_that_cannot_interrupt(mongo_harness, find, pool, warnings):
+    mongo_harness.store.workers.record(worker_report(worker_id="w", pool=pool))
+    assert len(find("export").change("terminate", **OPERATOR).warnings) == warnings
 
 
 def test_a_termination_also_stops_the_call_of_a_run_that_has_succeeded(mongo_harness, effects, find):

@@ -554,6 +554,12 @@ ATTACKS: dict[str, Attack] = {
         ),
         False,
     ),
+    "effects.cancel_claimed": (
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.part(MongoAdministeredEffects).cancel_claimed(t, ["other|#task|t"], said())
+        ),
+        frozenset(),
+    ),
     "effects.terminate": (
         lambda acme, _: _in_transaction(
             acme, lambda t: acme.part(MongoAdministeredEffects).terminate(t, "other|#task|t", said())

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Clock
 
+KILLING_POOLS = ("prefork", "gevent", "eventlet")
+"""The pools that can end a run from outside."""
+
 
 class Cancellation:
     """A flag that is set when a run is terminated or loses its claim.

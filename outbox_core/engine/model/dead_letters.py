@@ -251,6 +251,12 @@ class SettleReport:
         """The number of items processed."""
         return self.settled + self.taken + self.failed
 
+    def shortfall(self, counted: int) -> str:
+        """Return a sentence about the items that a dry run has counted and that this has not found, or ""."""
+        if not self.ended or self.seen >= counted:
+            return ""
+        return f"{counted - self.seen:,} of the {counted:,} counted had ended or changed since the count"
+
     def __add__(self, other: SettleReport) -> SettleReport:
         failures = dict([*self.failures.items(), *other.failures.items()][:MAX_REPORTED_FAILURES])
         return SettleReport(

@@ -184,7 +184,7 @@ class MongoEffectStore(
         fields = ["tenant_id", *_KEPT_OF_KEY, "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
         fields += ["bot_id", "origin", "replaced_by", "first_replaced_by", DEADLINE_AT, DEADLINE_MS]
         fields += [OVERDUE, TAGS, *STREAM_FIELDS, "updated_at", "replaced_calls", UNSHARED, UNTIL_FINISHED]
-        fields += [f"trace.{name}" for name in CALLERS_ENTRIES]
+        fields += ["matched_at", *(f"trace.{name}" for name in CALLERS_ENTRIES)]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:

@@ -99,8 +99,16 @@ def summary(report: BackfillReport, sub_id: str, *, dry_run: bool = False) -> st
 
 
 def as_progress(report: BackfillReport) -> SettleReport:
-    """Return the counts in the form that progress bars take."""
-    return SettleReport(settled=report.given, failed=report.failed, failures=report.failures, until=report.until)
+    """Return the report in the form that progress bars and Flower's result page take."""
+    return SettleReport(
+        settled=report.given,
+        taken=report.unfinished,
+        failed=report.failed,
+        failures=report.failures,
+        until=report.until,
+        ended=report.ended,
+        warnings=tuple(report.warnings),
+    )
 
 
 def _counted(count: int, noun: str) -> str:

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
 from outbox_core.engine.model.effect import TASK
-from outbox_core.engine.model.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.changes import (
+    STOPS,
     UNFINISHED_STATES,
     TaskAction,
     states_for,
 )
 from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS, TaskReader
-from outbox_core.tasks.scan import KINDS, TaskScan
+from outbox_core.tasks.scan import KINDS, MATCH, TaskScan
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -39,7 +39,9 @@ def scan_for(reader: TaskReader, action: TaskAction, scan: TaskScan, as_of: date
         scan = replace(scan, kinds=(TASK,))  # The data of a match is in its event.
     chosen = bool(reader.ids) or scan.states == (TaskState.FAILED,)
     states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
-    is_stop = action in {TaskAction.CANCEL, TaskAction.TERMINATE}
+    is_stop = action in STOPS
+    if is_stop and not {TASK, MATCH}.intersection(scan.kinds):  # A running bot cannot be stopped.
+        states = tuple(state for state in states if state is not TaskState.RUNNING)
     if is_stop and not reader.ids and TaskState.FAILED in scan.states and TaskState.FAILED not in states:
         scan = replace(scan, failed_with_undo=True)
         states = (*states, TaskState.FAILED)
@@ -105,20 +107,6 @@ def pages_to_end_waits(
         raise InvalidInputError("end-wait needs task ids, or the name of the wait as --step or step=")
     states = tuple(state for state in states_for(TaskAction.END_WAIT, discard=False) if state in scan.states)
     return unfinished_pages(reader, replace(scan, states=states, kinds=(TASK,)), as_of, size)
-
-
-def changed_meanwhile(
-    reader: TaskReader, action: TaskAction, scan: TaskScan, size: int
-) -> Iterator[Sequence[StoredEffect]]:
-    """For a cancellation, yield the tasks that have changed since its scan began and can still be cancelled.
-
-    The scan misses a task that moves to another state during its last read, or while its last page is cancelled.
-    """
-    if reader.ids or action is not TaskAction.CANCEL:
-        return
-    for rows in reader.pages(replace(scan, since=max(scan.since or scan.now, scan.now)), size):
-        if unclaimed := [row for row in rows if row.state != State.CLAIMED]:
-            yield unclaimed
 
 
 def selected_among(reader: TaskReader, scan: TaskScan, effect_ids: Sequence[str]) -> set[str]:

@@ -1,4 +1,4 @@
-"""Finish a termination by tag, and say what a cancellation leaves running.
+"""Finish a termination by tag.
 
 A run can make calls until its worker has stopped it. They inherit its tags, but the first selection does not have them.
 """
@@ -51,18 +51,6 @@ _RECENT = timedelta(seconds=10)
 _TO_STOP = (*UNFINISHED_STATES, TaskState.FAILED)
 
 
-def left_running(reader: TaskReader, scan: TaskScan) -> SettleReport:
-    """Return a warning if a cancellation's filter matches running tasks."""
-    count = len(_matches(reader, scan, (TaskState.RUNNING,)))
-    if not count:
-        return SettleReport()
-    warning = (
-        f"running tasks are not cancelled ({count:,}), and they can make further calls; "
-        "run `outbox tasks terminate` with the same filter"
-    )
-    return SettleReport(warnings=(warning,))
-
-
 def terminate_rest(
     reader: TaskReader,
     scan_now: Callable[[], TaskScan],
@@ -94,7 +82,7 @@ def terminate_rest(
             break
         loop_keys |= _stop_loops(reader, scan, active)
         new = [row for row in active if row.is_unfinished or is_undone_if_cancelled(row)]
-        report = terminate([row for row in new if row.effect_id not in changer.terminated], report)
+        report = terminate([row for row in new if row.effect_id not in changer.running], report)
         is_last = clock.monotonic() >= deadline
         if not is_last:
             clock.sleep(_POLL_S)
@@ -166,7 +154,7 @@ def _corrected(
     reader: TaskReader, changer: TaskChanger, remaining: Sequence[StoredEffect], report: SettleReport
 ) -> SettleReport:
     """Count a run that was asked to stop as `taken` if it has ended by itself, and as `failed` if it remains."""
-    asked = rows_by_id(reader.store, sorted(changer.terminated))
+    asked = rows_by_id(reader.store, sorted(changer.running))
     ended = sum(not row.is_unfinished and row.outcome not in CANCELLED_OUTCOMES for row in asked)
     failures = {row.effect_id: _why_remaining(row) for row in remaining}
     not_stopped = ended + sum(row.is_unfinished and row.effect_id in failures for row in asked)

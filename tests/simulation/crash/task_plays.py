@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextvars import ContextVar
+from functools import partial
 from itertools import groupby
 from types import SimpleNamespace
 
@@ -251,11 +252,17 @@ def _terminate(scene, actor):
     _by_operator("terminate")(scene, actor)
 
 
-def _audited_with_the_change(scene):
+def _cancel_claimed(scene, actor):
+    """The worker that claimed the task has died."""
+    scene.store.effects.claim_due(1, worker="lost", lease=actor.runtime.limits.effect_lease, default_queue="celery")
+    _in_bulk("cancel_claimed")(scene, actor)
+
+
+def _audited_with_the_change(scene, cancelled="cancelled"):
     (row,), audits = scene.raw("trigger_effects"), [one["code"] for one in scene.raw("run_audit")]
     if not len(audits) == sum("by" in entry for entry in row.get("history", ())) <= 1:
         yield f"the audit {audits} does not match {row}"
-    endings = {"effect:cancelled": ("cancelled", 0), "effect:terminated": ("revoked", 0)}
+    endings = {"effect:cancelled": (cancelled, 0), "effect:terminated": ("revoked", 0)}
     yield from _ends_with(endings.get("".join(audits), DONE))(scene)
 
 
@@ -322,4 +329,5 @@ OF_TASKS = (
     ),
     _play("audited signal", _stored(), _noted_at_most_once, _note),
     _play("task terminate", _stored(), _audited_with_the_change, _terminate),
+    _play("task cancel_claimed", _stored(), partial(_audited_with_the_change, cancelled="revoked"), _cancel_claimed),
 )

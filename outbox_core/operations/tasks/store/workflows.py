@@ -24,6 +24,7 @@ from outbox_core.tasks.states import NEVER_FINISHED
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
+    from datetime import datetime
 
     from outbox_core.engine.store.store import Store
 
@@ -116,6 +117,19 @@ class MongoWorkflows:
     ) -> Sequence[Mapping[str, Any]]:
         """Return fields of chords that have one of these keys in `related`."""
         return self._find(CHORDS, {"related": {"$in": list(keys)}, **_of(tenant_id)}, fields, "related", limit)
+
+    def following(self, tenant_id: str, keys: Sequence[str], after: Sequence[str], since: datetime) -> Sequence[str]:
+        """Return the ids of the tasks, and of the chords' members, that directly follow those in `after`.
+
+        They must have one of `keys` in `related`, and the tasks must have been stored `since` a time.
+        """
+        follows = {"place.after": {"$in": list(after)}, "place.on_error": None}
+        query = {"related": {"$in": list(keys)}, **follows, **_of(tenant_id)}
+        tasks = self._find(EFFECTS, {**query, "created_at": {"$gte": since}}, ["event_id"], "related")
+        members = [
+            task_id for chord in self._find(CHORDS, query, ["shape"], "related") for task_id in member_ids(chord)
+        ]
+        return [*(stored_text(task, "event_id") for task in tasks), *members]
 
     def open_members(self, tenant_id: str, chord_ids: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
         """Return `task_id` and `waiting` of the chords' members that have not succeeded."""

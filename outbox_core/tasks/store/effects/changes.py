@@ -50,7 +50,7 @@ from outbox_core.errors import ContentionError
 from outbox_core.tasks.store.scan_codec import FAILED_BY_CHECK, STARTED
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
@@ -64,6 +64,7 @@ DEAD_EVENTS = {"kind": DEAD_EVENT}
 
 _AUDIT_FIELDS = {**dict.fromkeys(("seq", "event_id", "kind", "error_class", "attempts"), 1), "now": NOW}
 _RUN_UNLESS_CLAIMED = replace(states.RUN_NOW, sources=(State.PENDING, State.PAUSED, State.BLOCKED))
+_CANCEL_CLAIMED = replace(states.TERMINATE, name=states.CANCEL.name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,12 +231,28 @@ class Changes(EffectCollections):
         """Revoke a claimed task, and ask its worker, once, to end the run. Otherwise like `rematched`."""
         is_new = {"$not": [{"$eq": ["$terminated_claim", "$claim_id"]}]}
         only = {"kind": TASK, "$expr": is_new if request.at_deadline else {"$or": [is_new, f"${OVERDUE}"]}}
-        query = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenant, "state": State.CLAIMED.value}
         change = AuditedChange(states.TERMINATE, AUDIT_TERMINATED, request, only=only)
-        changed = bool(self._audited(transaction, [effect_id], change))
-        for task in self._read(query, ["queue"], transaction) if changed else ():
-            self._update(query, revoke_update(stored_text(task, "queue"), terminate=True), transaction)
+        changed = self._audited(transaction, [effect_id], change)
+        self._revoke_claimed(transaction, changed, terminate=True)
+        return bool(changed)
+
+    def cancel_claimed(
+        self, transaction: Transaction, effect_ids: Sequence[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        """Like `cancel_many`, for claimed tasks. They are revoked, so their runs end after the current step."""
+        # With the operation's own id, a repeated `cancel_many` would report these tasks as ended.
+        request = replace(request, operation=f"{request.operation}-claimed")
+        change = AuditedChange(_CANCEL_CLAIMED, AUDIT_CANCELLED, request, only={"kind": TASK})
+        changed = self._audited(transaction, effect_ids, change)
+        self._revoke_claimed(transaction, changed, terminate=False)
         return changed
+
+    def _revoke_claimed(self, transaction: Transaction, effect_ids: Collection[str], *, terminate: bool) -> None:
+        claimed = {"tenant_id": self._tenant, "state": State.CLAIMED.value}
+        query = {"_id": {"$in": list(effect_ids)}, **claimed}
+        for task in self._read(query, ["queue"], transaction) if effect_ids else ():
+            update = revoke_update(stored_text(task, "queue"), terminate=terminate)
+            self._update({"_id": {"$in": [task["_id"]]}, **claimed}, update, transaction)
 
     def restore(
         self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, request: OperatorRequest

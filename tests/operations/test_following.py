@@ -1,0 +1,179 @@
+"""A change applies to the work that it has counted, even if that has moved on or is running."""
+
+import pytest
+from celery import chord
+
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from tests.operations.moving_work import TAGS, MovingWork
+from tests.operations.rows import OPERATOR
+
+BY_NAME = {"name": "shop.first"}
+
+
+@pytest.fixture
+def work(app, kit):
+    return MovingWork(app, kit)
+
+
+def counted(work, action, **terms):
+    """Count now, and return the function that makes the change."""
+    query = work.outbox.find_tasks(*terms.pop("ids", ()), **terms)
+    as_of = query.change(action, **OPERATOR, dry_run=True).until
+    return lambda **options: query.change(action, **OPERATOR, as_of=as_of, **options)
+
+
+@pytest.mark.long_variants
+@pytest.mark.parametrize("way", ["replace", "chain", "chord"])
+@pytest.mark.parametrize("action", [*sorted(TaskAction, key="cancel".__ne__), "accept", "signal"])
+def test_every_action_reaches_the_counted_work_or_says_that_it_has_not(work, action, way):
+    work.second.apply_async(tags=TAGS)
+    work.rest()
+    work.is_broken = action == "retry"
+    work.start(way)
+    terms = {"end-wait": {"step": "month"}, "run": {"state": "suspended"}, "erase": {"name": "shop.second"}}
+    query = work.outbox.find_tasks(
+        tags=TAGS, **terms.get(action, {}), **{"state": "succeeded"} if action == "erase" else {}
+    )
+
+    def change(**options):
+        if action == "signal":
+            return query.signal("go", **OPERATOR, **options)
+        own = {"accept": {"accept_changes": True}, "move": {"to": "celery"}}.get(action, {})
+        return query.change("run" if action == "accept" else action, **OPERATOR, **own, **options)
+
+    count = change(dry_run=True)
+    assert count.settled
+    work.is_broken = False
+    work.kit.advance("1s")
+    work.outbox.find_tasks(state="failed").change("retry", **OPERATOR)
+    work.move_on()
+    later = work.first.apply_async(kwargs={"seconds": 30}, tags={} if action == "terminate" else TAGS)
+    report = change(as_of=count.until)
+
+    assert not work.outbox.task(later.id).explanation.asked
+    if action in {"cancel", "terminate"}:
+        assert (report.settled, work.rest()) == (1, ["charge after 30", *["refund"] * (way == "replace")])
+    elif action in {"again", "erase"} or (way == "replace" and action in {"move", "accept", "signal"}):
+        assert report.settled == count.settled
+    else:
+        assert (report.settled, bool(report.failed or report.shortfall(count.settled))) == (0, True)
+
+
+@pytest.mark.long_variants
+@pytest.mark.parametrize(("action", "terms"), [("terminate", BY_NAME), ("cancel", {"tags": TAGS}), ("cancel", BY_NAME)])
+@pytest.mark.parametrize(
+    "way",
+    [
+        *("long chain", "link", "group in a chain", "chord", "chord in a chain", "chord of chords"),
+        *("replace twice", "replace by another task", "replace by a chain"),
+    ],
+)
+def test_a_stop_follows_the_counted_work(work, action, terms, way):
+    work.start(way)
+    change = counted(work, action, **terms)
+    work.move_on()
+    report = change()
+    assert (bool(report.settled), report.failed, set(work.rest())) == (
+        True,
+        0,
+        {"refund"} if "replace" in way else set(),
+    )
+    assert not list(work.outbox.find_tasks(state="waiting,scheduled,suspended"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("state", "rest"), [("suspended", []), ("scheduled", ["ship"])])
+def test_a_state_is_that_at_the_count(work, state, rest):
+    (work.first.si() | work.second.si().set(countdown=20)).delay()
+    work.start()
+    change = counted(work, "cancel", **BY_NAME, state=state)
+    work.move_on()
+    change()
+    assert work.rest() == rest
+
+
+@pytest.mark.long
+def test_a_scheduled_task_and_one_given_by_id_are_followed(work):
+    (work.first.si(seconds=0).set(countdown=5) | work.second.si()).delay()
+    (work.first.si().set(task_id="named") | work.second.si()).delay()
+    work.start()
+    changes = [counted(work, "cancel", state="scheduled"), counted(work, "cancel", ids=["named"])]
+    work.move_on()
+    assert ([change().settled for change in changes], work.rest()) == ([1, 1], [])
+
+
+@pytest.mark.long
+def test_work_that_was_not_counted_continues(app, work):
+    @app.task(name="shop.order", bind=True)
+    def order(task):
+        task.step.call("pay", work.first.si())
+        task.step.call("ship", work.second.si())
+
+    @app.task(name="shop.enter", bind=True)
+    def enter(task):
+        task.step.sleep("queue", 15)
+        raise task.replace(work.first.si(seconds=30))
+
+    work.start("chain")
+    work.move_on()
+    order.delay()
+    enter.delay()
+    work.start()
+    change = counted(work, "terminate", **BY_NAME)
+    work.kit.run_for("8s")
+    work.start("chain")
+    work.kit.run_for("8s")
+    work.done.clear()
+    assert change().settled == 0
+    assert work.rest() == ["charge after 10", "charge after 30", *["ship"] * 5]
+
+
+@pytest.mark.long
+def test_the_body_of_a_chord_is_revoked_before_it_is_stored(work):
+    chord([work.first.si(), work.second.si()], work.first.si(seconds=1)).delay()
+    work.start()
+    change = counted(work, "cancel", **BY_NAME)
+    work.move_on()
+    change()
+    assert work.rest() == ["ship"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["chain", "replace by a chain"])
+def test_work_that_moves_on_between_the_read_and_the_write_is_stopped(work, monkeypatch, way):
+    work.start(way)
+    original = TaskChanger.change
+
+    def late(changer, rows):
+        if rows:
+            monkeypatch.undo()
+            work.move_on()
+        return original(changer, rows)
+
+    monkeypatch.setattr(TaskChanger, "change", late)
+    work.outbox.find_tasks(**BY_NAME).change("cancel", **OPERATOR)
+    assert work.rest() == ["refund"] * (way != "chain")
+
+
+@pytest.mark.long_variants
+@pytest.mark.parametrize(("options", "rest"), [([], ["refund"]), (["--without-undo"], [])])
+def test_a_cancellation_stops_a_running_workflow_after_its_step(work, cli, options, rest):
+    answers = []
+    work.in_step = lambda: answers.append(cli("tasks", "cancel", "one", "--why", "left", "--json", *options))
+    work.canvas("replace").apply_async(task_id="one")
+    assert work.rest() == ["charge after 10", *rest]
+    (answer,) = answers
+    detail = work.outbox.task("one")
+    assert (answer["changed"], answer["warnings"], detail.task.state) == (1, [], "cancelled")
+    assert [(asked.action, asked.why) for asked in detail.explanation.asked] == [("cancelled", "left")]
+
+
+@pytest.mark.long
+def test_a_cancellation_says_that_a_task_without_steps_runs_to_its_end(app, work, cli):
+    @app.task(name="shop.export")
+    def export():
+        work.done.append(cli("tasks", "cancel", "--name", "shop.export", "--why", "left", "--yes"))
+
+    (export.si() | work.second.si()).delay()
+    (output,) = work.rest()
+    assert ("1 task cancelled" in output, output.count("without steps run to their end")) == (True, 1)
