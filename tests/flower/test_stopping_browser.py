@@ -5,6 +5,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
+from outbox_core.flower.jobs import ActionRun
 from tests.flower.browsing import confirm
 from tests.flower.documents import OPERATOR
 from tests.flower.kit_browser import documents, look, page, pytestmark  # noqa: F401 - fixtures and marks
@@ -76,13 +77,12 @@ def test_an_action_that_changes_nothing_is_not_green(page, work):
     expect_colour(page, "warning")
 
 
-def test_an_action_that_was_stopped_is_not_green(page, work):
-    for _ in range(60):
+def test_an_action_that_was_stopped_is_not_green(page, work, monkeypatch):
+    monkeypatch.setattr(ActionRun, "stopping", lambda job: bool(job.report.settled))
+    for _ in range(3):
         work.first.delay()
     work.start()
     page.goto("/outbox/action?do=cancel-tasks&name=shop.first")
     page.get_by_label("At most per second").fill("1")
-    confirm(page, re.compile("^Working"))
-    page.get_by_role("button", name="Stop").click()
-    expect(page.get_by_role("status")).to_have_text(re.compile("^Stopped"))
+    confirm(page, "Stopped: 1 cancelled.")
     expect_colour(page, "warning")

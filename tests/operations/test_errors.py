@@ -121,7 +121,7 @@ def test_only_as_many_claims_as_a_worker_has_processes_are_running(harness, outb
     assert (detail.task.state, detail.task.started_at, detail.explanation.row.tries) == ("waiting", None, ())
     assert "reserved" in detail.reasons[0]
     report = outbox.find_tasks(state="waiting").change("cancel", **OPERATOR)
-    assert (report.settled, report.taken) == (0, 6 - len(running))
+    assert (report.settled, report.taken) == (6 - len(running), 0)
 
 
 def test_groups_and_lists_of_workflows_read_no_more_than_they_need(mongo_harness):

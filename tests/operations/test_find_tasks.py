@@ -170,7 +170,7 @@ def test_an_empty_or_invalid_term_is_refused_instead_of_matching_everything(outb
     [
         ("retry", None, "failed"),
         ("run", None, "retrying scheduled"),
-        ("cancel", None, "paused retrying retrying-after-crash scheduled suspended waiting waiting-for-key"),
+        ("cancel", None, "paused retrying retrying-after-crash running scheduled suspended waiting waiting-for-key"),
         ("cancel", "failed", "failed"),
         ("terminate", "running", "running"),
         ("terminate", None, "paused retrying retrying-after-crash running scheduled suspended waiting waiting-for-key"),

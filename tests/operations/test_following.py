@@ -38,7 +38,7 @@ def test_every_action_reaches_the_counted_work_or_says_that_it_has_not(work, act
     def change(**options):
         if action == "signal":
             return query.signal("go", **OPERATOR, **options)
-        own = {"accept": {"accept_changes": True}, "move": {"to": "celery"}}.get(action, {})
+        own = {"accept": {"accept_changes": True}, "move": {"to": "other"}}.get(action, {})
         return query.change("run" if action == "accept" else action, **OPERATOR, **own, **options)
 
     count = change(dry_run=True)
@@ -165,7 +165,7 @@ def test_a_cancellation_stops_a_running_workflow_after_its_step(work, cli, optio
     (answer,) = answers
     detail = work.outbox.task("one")
     assert (answer["changed"], answer["warnings"], detail.task.state) == (1, [], "cancelled")
-    assert [(asked.action, asked.why) for asked in detail.explanation.asked] == [("cancelled", "left")]
+    assert [(asked.what, asked.why) for asked in detail.explanation.asked] == [("cancelled", "left")]
 
 
 @pytest.mark.long
