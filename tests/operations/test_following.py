@@ -1,5 +1,7 @@
 """A change applies to the work that it has counted, even if that has moved on or is running."""
 
+from datetime import timedelta
+
 import pytest
 from celery import chord
 
@@ -165,7 +167,8 @@ def test_a_cancellation_stops_a_running_workflow_after_its_step(work, cli, optio
     (answer,) = answers
     detail = work.outbox.task("one")
     assert (answer["changed"], answer["warnings"], detail.task.state) == (1, [], "cancelled")
-    assert [(asked.what, asked.why) for asked in detail.explanation.asked] == [("cancelled", "left")]
+    (asked,) = detail.explanation.asked
+    assert (asked.what, asked.why) == ("cancelled without undo" if options else "cancelled", "left")
 
 
 @pytest.mark.long
@@ -177,3 +180,16 @@ def test_a_cancellation_says_that_a_task_without_steps_runs_to_its_end(app, work
     (export.si() | work.second.si()).delay()
     (output,) = work.rest()
     assert ("1 task cancelled" in output, output.count("without steps run to their end")) == (True, 1)
+
+
+def test_chains_and_chords_are_followed_on_mongodb(mongo_harness, app, echo):
+    later = app.task(name="later")(lambda *_: None).si
+    (echo.si() | later().set(countdown=600)).delay()
+    chord([echo.si(), echo.si()], later().set(countdown=600)).delay()
+    (echo.si() | chord([later().set(countdown=600)], later())).delay()
+    mongo_harness.advance(timedelta(minutes=1))
+    as_of = mongo_harness.now() - timedelta(seconds=30)
+    while app.outbox.run_slice("default").claimed:
+        pass
+    assert app.outbox.find_tasks(name="echo").change("terminate", **OPERATOR, as_of=as_of).settled == 3
+    assert not list(app.outbox.find_tasks(state="scheduled"))

@@ -82,7 +82,7 @@ def test_a_misspelt_name_gets_a_suggestion(flows, cli, words):
         ("cancel", *WHY, "--yes"),
         ("cancel", "--all", "--yes"),
         ("cancel", "--name", "", *WHY, "--yes"),
-        ("cancel", "--state", "running", *WHY, "--yes"),
+        ("cancel", "--state", "succeeded", *WHY, "--yes"),
         ("cancel", "--all", "--name", "other", *WHY, "--yes"),
         ("--name", "other", "cancel", "--all", *WHY, "--yes"),
         ("list", "--after", "nonsense"),
