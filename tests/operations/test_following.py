@@ -95,6 +95,28 @@ def test_a_state_is_that_at_the_count(work, state, rest):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("way", ["replace", "replace by another task", "chain"])
+@pytest.mark.parametrize("was_running", [True, False])
+def test_terminating_running_tasks_follows_only_those_that_were_running(work, way, was_running):
+    changes = []
+
+    def count():
+        work.in_step = lambda: None
+        work.kit.advance("1s")
+        changes.append(counted(work, "terminate", **BY_NAME, state="running"))
+        work.kit.advance("1s")
+
+    work.start(way)
+    if was_running:
+        work.in_step = count
+    else:
+        count()
+    work.move_on()
+    assert changes[0]().settled == was_running
+    assert (set(work.rest()) <= {"refund"}) is was_running
+
+
+@pytest.mark.long
 def test_a_scheduled_task_and_one_given_by_id_are_followed(work):
     (work.first.si(seconds=0).set(countdown=5) | work.second.si()).delay()
     (work.first.si().set(task_id="named") | work.second.si()).delay()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.pages import pages_of
-from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.common.payload import stored_text
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.causes import UNDOING
 from outbox_core.engine.model.effect import STORE_CALLS, TASK
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from datetime import datetime
 
+    from outbox_core.engine.model.stored_entries import ReplacedCall
     from outbox_core.operations.tasks.changes import TaskChanger
     from outbox_core.operations.tasks.reading import TaskReader
     from outbox_core.tasks.scan import TaskScan
@@ -45,8 +46,13 @@ _STATE_AFTER = {SUSPEND.name: TaskState.SUSPENDED, RETRY.name: TaskState.RETRYIN
 
 def had_name(scan: TaskScan, task: StoredEffect, at: datetime) -> bool:
     """Return whether a call had a scan's name at a time. Another task may have replaced it since."""
-    names = [call.name for call in task.replaced_calls if call.replaced_at and call.replaced_at >= at]
-    return not task.is_task or scan.name in {None, names[-1] if names else task.name}
+    return not task.is_task or scan.name in {None, (_replaced_call_at(task, at) or task).name}
+
+
+def _replaced_call_at(task: StoredEffect, at: datetime) -> ReplacedCall | None:
+    """Return the call that had a task's id at a time, or the oldest one that is kept, if it has been replaced since."""
+    since = [call for call in task.replaced_calls if call.replaced_at and call.replaced_at >= at]
+    return since[-1] if since else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,9 +139,15 @@ def _has_moved_on(task: StoredEffect) -> bool:
 
 
 def _state_at(task: StoredEffect, at: datetime) -> TaskState | None:
-    """Return the state in which a task was at a time, or None if its document does not tell."""
-    claimed_at = stored_time(task.document, "claimed_at")
-    if claimed_at is None or task.created_at is None or task.created_at >= at:
+    """Return the state in which a task was at a time, or None if its document does not tell.
+
+    A replaced call keeps no history, so one with steps counts as suspended until its last run.
+    """
+    if call := _replaced_call_at(task, at):
+        was_running = call.claimed_at is not None and call.claimed_at < at
+        return TaskState.RUNNING if was_running else TaskState.SUSPENDED if call.steps else None
+    claimed_at = task.claimed_at
+    if claimed_at is None:
         return None
     if claimed_at < at:
         return TaskState.RUNNING if task.state in {State.CLAIMED, State.DONE} else None
