@@ -18,7 +18,8 @@ from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, Valida
 from outbox_core.cli.backfill import backfill
 from outbox_core.cli.opening import celery_app, load_handlers, opened, subscription_tenant, warn_if_unknown_tenant
 from outbox_core.cli.options import declared_or_tenant_option, stacked, tenant_command
-from outbox_core.cli.output import print_json, print_result, print_table
+from outbox_core.cli.output import echo, print_json, print_result, print_table
+from outbox_core.cli.task_pauses import pause_text
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.common.terminal import say
@@ -28,6 +29,7 @@ from outbox_core.events.subscription_checks import require_storable, unmatchable
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.operations.deliveries import endpoint_of
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
+from outbox_core.operations.tasks.pausing import ActivePauses
 from outbox_core.subscriptions.bots import registry
 from outbox_core.subscriptions.declaring import remove_declared
 from outbox_core.subscriptions.store.declarations import MongoDeclarations
@@ -198,7 +200,7 @@ def list_subscriptions(*, tenant: str | None, as_json: bool) -> None:
     \b
     JSON: {"subscriptions": [{FILE's fields of `add`, "paused",
       "from_seq", "created_at", "waiting", "failed", "exact"}, ...]}
-    "paused" is true if the subscription or its task is paused.
+    "paused" is true if a pause keeps its work waiting.
     The counts are lower bounds unless "exact", and null if unknown.
     A webhook also has "endpoint": {"origin", "key"}.
     """  # noqa: D301 - click's no-wrap marker
@@ -213,6 +215,9 @@ def list_subscriptions(*, tenant: str | None, as_json: bool) -> None:
             warn_if_unknown_tenant(outbox, tenant)
         to_count = [*of_default, *(replace(sub, tenant_id=tenant) for sub in of_tenant)]
         counts = backlogs_of(outbox.store, to_count)
+        active = ActivePauses(outbox.store, outbox.store.pauses.all())
+        pauses = [active.of_subscription(listed.tenant_id, sub) for sub, listed in zip(subs, to_count, strict=True)]
+    subs = [replace(sub, paused=True) if own else sub for sub, own in zip(subs, pauses, strict=True)]
     backlogs = [counts[sub.tenant_id, sub.sub_id] for sub in to_count]
     if as_json:
         print_json({"subscriptions": list(map(_listed_document, subs, backlogs))})
@@ -220,6 +225,8 @@ def list_subscriptions(*, tenant: str | None, as_json: bool) -> None:
     columns = ("subscription", "runs", "mode", "enabled", "from seq", "matches", "waiting", "failed", "tenant")
     rows = list(map(_table_row, subs, backlogs))
     print_table(columns, rows, folds=("subscription", "runs", "matches", "tenant"))
+    for pause in dict.fromkeys(pause for own in pauses for pause in own):
+        echo(f"Paused: {pause_text(pause)}")
 
 
 def _listed_document(sub: Subscription, backlog: Backlog) -> Mapping[str, Any]:

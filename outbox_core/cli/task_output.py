@@ -125,7 +125,7 @@ def print_tasks(tasks: Sequence[StoredTask], now: datetime, workers: Sequence[Wo
 def _progress(task: StoredTask) -> str:
     if task.held_at:
         return f"{task.waits_for}, but its run reached {task.held_at}"
-    return task.progress or task.waits_for
+    return "; ".join(filter(None, (task.progress, task.waits_for)))
 
 
 def _error(task: StoredTask) -> str:

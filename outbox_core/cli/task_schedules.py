@@ -42,11 +42,14 @@ def print_schedules(schedules: Sequence[TaskSchedule]) -> None:
     )
     columns = ("schedule", *(["tenant"] if has_tenants else []), "call", "when", "source", "state", "next", "last")
     print_table(columns, rows, folds=("schedule", "call", "when", "last"))
+    for one in schedules:
+        if one.note:
+            echo(f"{one.name}: {one.note}")
 
 
 def _state_text(schedule: TaskSchedule) -> str:
     """Return a schedule's state with its note. The note of a pause already says that it is paused."""
-    if schedule.state == "paused":
+    if schedule.is_skipping and schedule.state == "paused":
         return schedule.note
     return f"{schedule.state}: {schedule.note}" if schedule.note else schedule.state
 
@@ -59,8 +62,8 @@ def show(*, name: str, tenant: str | None, as_json: bool) -> None:
     \b
     JSON: {"schedule": {"schedule_id", "name", "tenant_id", "source", "state",
       "note", "task", "arguments", "when", "catch_up", "next_times",
-      "missed", "merged", "occurrences": [{"at", "outcome", "task_id",
-      "number", "is_manual", "state", "error_class"}]}}
+      "missed", "merged", "is_skipping", "occurrences": [{"at", "outcome",
+      "task_id", "number", "is_manual", "state", "error_class"}]}}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         schedule = outbox.task_schedule(name, tenant)

@@ -43,6 +43,8 @@ class Finding:
     subject: str
     detail: str
     example: str = ""
+    is_hold: bool = False
+    """Whether the example is a call that the check holds until its code changes."""
 
     @property
     def key(self) -> str:
@@ -121,14 +123,23 @@ class Checks:
             self.standing[finding] = None
             self._warn(finding, _place_of(function) or _calling_place())
 
-    def report(self, check: Check, subject: str, detail: str, *, example: str = "", function: object = None) -> None:
+    def report(
+        self,
+        check: Check,
+        subject: str,
+        detail: str,
+        *,
+        example: str = "",
+        is_hold: bool = False,
+        function: object = None,
+    ) -> None:
         """Like `fail`, where raising would prevent nothing or would stop other work. It never raises.
 
         The warning points to `function`, if one is given.
         """
         if self.allows(check, subject):
             return
-        finding = Finding(check, subject, detail, example)
+        finding = Finding(check, subject, detail, example, is_hold)
         self.on_failure(finding)
         try:
             self._warn(finding, _place_of(function) or _calling_place())

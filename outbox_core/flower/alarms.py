@@ -24,7 +24,7 @@ def alarm_links(page: Page, alarm: ActiveAlarm, task_names: Container[str]) -> d
 
 def _link_of_target(page: Page, target: Target) -> tuple[str, str]:
     match target.kind:
-        case TargetKind.TASK:
+        case TargetKind.TASK | TargetKind.HELD_TASK:
             return "Show the task", page.task_url(target.id, target.tenant_id)
         case TargetKind.EFFECT:
             return "Show the work", page.link("effect", id=target.id)

@@ -13,6 +13,7 @@ from outbox_core.errors import LetterNotFoundError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.operations.deliveries import SubscriptionDetail, subscription_detail
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
+from outbox_core.operations.tasks.pausing import ActivePauses
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
 if TYPE_CHECKING:
@@ -68,17 +69,19 @@ class SubscriptionsPage(PerTenantPage):
     template = section = "subscriptions"
 
     def _variables(self) -> dict[str, Any]:
-        paused = {(pause.scope.kind, pause.scope.tenant_id, pause.scope.name) for pause in self.outbox.paused()}
+        active = ActivePauses(self.outbox.store, self.outbox.paused())
         listing = self.listing(
             lambda one: ((sub.sub_id, sub) for sub in self.outbox.tenant(one).part(MongoSubscriptions).all())
         )
+        pauses = [active.of_subscription(one.tenant_id, one) for one in listing["rows"]]
         if not self.given("after"):
             tenant = self.given("tenant") or ALL_TENANTS
             of_all = [one for one in self.outbox.subscriptions(tenant) if one.for_all_tenants]
             listing["rows"][:0] = [replace(one, tenant_id=tenant) for one in of_all]
+            pauses[:0] = [active.of_subscription(tenant, one) for one in of_all]
         keys = [(one.tenant_id, one.sub_id) for one in listing["rows"]]
         backlogs = self.count(("backlogs", *keys), partial(backlogs_of, self.outbox.store, listing["rows"]))
-        return {**listing, "paused": paused, "backlogs": backlogs or dict.fromkeys(keys, Backlog())}
+        return {**listing, "pauses": pauses, "backlogs": backlogs or dict.fromkeys(keys, Backlog())}
 
 
 class SubscriptionPage(Page):

@@ -24,7 +24,6 @@ class SchedulesPage(PerTenantPage):
             "schedules": found[:ROWS],
             "after_schedule": found[ROWS - 1].schedule_id if len(found) > ROWS else "",
             "failing": failing or (),
-            "paused": [pause.scope for pause in self.outbox.paused()],
             "entries": beat_entries(self.capp),
         }
 

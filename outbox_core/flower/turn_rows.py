@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.workflows.paths import split_label
+from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.flower.step_rows import Step
 from outbox_core.operations.tasks.workflow.turns import by_turn, name_pattern, turn_numbers
 
@@ -62,9 +63,11 @@ class Turn:
         return self.summary.state in _SETTLED
 
     def _step_names(self) -> str:
-        alike: defaultdict[str, list[str]] = defaultdict(list)
+        """A `receive` has the same name in each turn of an entity, so its note says which signal it has taken."""
+        alike: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
         for step in self.steps:
-            alike[name_pattern(step.label)].append(split_label(step.label)[0])
+            taken = f" ({step.note})" if step.kind == StepKind.RECEIVE and step.note else ""
+            alike[name_pattern(step.label), taken].append(split_label(step.label)[0] + taken)
         return ", ".join(f"{first} and {len(more)} more" if more else first for first, *more in alike.values())
 
 

@@ -9,9 +9,9 @@ from urllib.parse import urlsplit
 
 from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.engine.model.effect import DEFAULT_TENANT
-from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.events.subscriptions import require_readable
 from outbox_core.operations.tasks.model import StoredTask, stored_task
+from outbox_core.operations.tasks.pausing import ActivePauses
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.subscriptions.endpoints import endpoint_key
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions, SharedSubscriptions
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.outcomes import RunRecord
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.pauses.scopes import Pause, Scope
+    from outbox_core.engine.pauses.scopes import Pause
     from outbox_core.engine.store.store import Store
     from outbox_core.events.subscriptions import Subscription
 
@@ -103,15 +103,9 @@ def subscription_detail(store: Store, tenant_id: str, sub_id: str, limit: int) -
         subscription=subscription,
         endpoint=endpoint,
         held_until=now + hold if hold else None,
-        pauses=[pause for pause in store.pauses.all() if _affects(pause.scope, subscription, one_tenant)],
+        pauses=ActivePauses(store, store.pauses.all()).of_subscription(one_tenant, subscription),
         deliveries=None if launches is None else [_delivery(launch, run, endpoint, now) for launch, run in launches],
     )
-
-
-def _affects(scope: Scope, subscription: Subscription, tenant_id: str | None) -> bool:
-    if tenant_id is not None and not scope.applies_to(tenant_id):
-        return False
-    return scope.kind is PauseKind.TENANT or subscription.is_held_by([scope])
 
 
 def _delivery(launch: StoredEffect, run: RunRecord | None, endpoint: Endpoint | None, now: datetime) -> Delivery:

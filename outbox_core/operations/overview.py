@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -14,6 +15,7 @@ from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.demand import wanted_processes
 from outbox_core.operations.schedules.reading import schedule_health
+from outbox_core.operations.tasks.held import without_ended_holds
 from outbox_core.telemetry.metrics import CONSUMER_FIGURES, with_consumers
 
 if TYPE_CHECKING:
@@ -48,8 +50,13 @@ def with_postgres_consumers(overview: Overview, metrics: MetricsStore, top: int)
 
 
 def with_tasks_demand(overview: Overview, store: Store, runtime: Runtime) -> Overview:
-    """Add the health of schedules and the processes that work could use, and label the default queue ""."""
+    """Add the health of schedules and the processes that work could use, and label the default queue "".
+
+    The alarms of holds that have ended are left out.
+    """
     now = overview.now
+    with suppress(OutboxError):  # The alarms are then shown as they were reported.
+        overview = without_ended_holds(overview, store)
     default_queue = cache(partial(only_default_queue, store.workers))
     overview = with_figure(overview, "due", partial(_labelled, overview.due, default_queue))
     overview = with_figure(overview, "wanted", lambda: dict(wanted_processes(store, runtime, now, default_queue())))

@@ -42,11 +42,13 @@ class Findings:
                 self.has_stopped_run = check in _ACCEPTABLE
             raise
 
-    def report(self, check: Check, what: str, *, fails: bool = False) -> None:
+    def report(self, check: Check, what: str, *, fails: bool = False, is_hold: bool = False) -> None:
         """Warn about what the task has done. If it `fails`, also fail the task, unless the app allows the check."""
         name = self._task.name
         finding = Finding(check, name, f"task {name} {what}")
-        self._checks.report(check, name, finding.detail, example=self._task_id, function=self._task.run)
+        self._checks.report(
+            check, name, finding.detail, example=self._task_id, is_hold=is_hold, function=self._task.run
+        )
         if fails and not self.allows(check):
             error = StrictModeError(str(finding))
             error.key = finding.key

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.copying import replaced
 from outbox_core.engine.model.outcomes import Suspended
-from outbox_core.engine.workflows.paths import NO_CHANGE, Exemption, OpenWait, PathChange, place_of_step
+from outbox_core.engine.workflows.paths import LONGEST_HOLD, NO_CHANGE, Exemption, OpenWait, PathChange, place_of_step
 from outbox_core.engine.workflows.steps import BODY, BRANCH, Wait, Workflow, wait_target
 from outbox_core.errors import InvalidInputError
 from outbox_core.workflows.gate import WAITS
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
 _MAX_UNRECORDED = 100
 _SHORTEST_HOLD = timedelta(seconds=1)
-_LONGEST_HOLD = timedelta(minutes=1)
 
 
 class RunPath:
@@ -303,7 +302,7 @@ class RunPath:
     def held(self, wait: OpenWait, place: str, now: datetime, check: Check) -> tuple[Suspended, PathChange]:
         """Return the outcome of a run that was stopped at a place, and that is tried again later in this wait."""
         since = wait.held_since or now
-        delay = min(max(now - since, _SHORTEST_HOLD), _LONGEST_HOLD)
+        delay = min(max(now - since, _SHORTEST_HOLD), LONGEST_HOLD)
         held = replace(wait, claims=self._claims, held_at=place, held_by=check.id, held_since=since)
         until = Wait(wait.target, now + delay, self._workflow.received, is_held=True)
         return Suspended(until), PathChange(open_wait=held)

@@ -246,7 +246,7 @@ class PathChecks:
 
     def _report_departure(self, check: Check, place: str, wait: str) -> None:
         """Every held call is also counted as a changed workflow, which is how operators' tools find its task."""
-        self._findings.report(check, f"is held: it reached {place} before its wait {wait!r}")
+        self._findings.report(check, f"is held: it reached {place} before its wait {wait!r}", is_hold=True)
         if check is not Check.WORKFLOW_CHANGED:
-            finding = Finding(Check.WORKFLOW_CHANGED, self._task.name, place, self._run.effect.task_id)
+            finding = Finding(Check.WORKFLOW_CHANGED, self._task.name, place, self._run.effect.task_id, is_hold=True)
             self._run.runtime.checks.on_failure(finding)

@@ -65,13 +65,13 @@ class MongoWorkers:
         return decode_workers(documents, documents[0]["now"]) if documents else []
 
     def recent(self) -> Sequence[Worker]:
-        """Return the reports as `all` does, but of the CODE_FIELDS only `tasks` and `keyed`.
+        """Return the reports as `all` does, but of the CODE_FIELDS only `tasks`, `keyed` and `full_names`.
 
         The result is cached briefly. It is empty if the process is not allowed to read the reports.
         """
         if self._clock.monotonic() - self._recent_at >= _ANSWER_KEPT_S:
             with suppress(AccessDeniedError):
-                self._recent = self.all(without={*CODE_FIELDS} - {"tasks", "keyed"})
+                self._recent = self.all(without={*CODE_FIELDS} - {"tasks", "keyed", "full_names"})
             self._recent_at = self._clock.monotonic()
         return self._recent
 
@@ -132,7 +132,7 @@ def belongs_to_sender(store: MongoWorkers, name: str, senders_queue: str, own_qu
 
 def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list[dict[str, Any]]:
     """Return the update that stores a report in its worker's document, except for the `unchanged` fields."""
-    listed = ("queues", "tasks", "topics", "schedules", "unique", "keyed", "bots")
+    listed = ("queues", "tasks", "topics", "schedules", "unique", "keyed", "bots", "full_names")
     lists = {name: list(getattr(report, name)) for name in listed}
     lists["parameters"] = [[bot_id, *names] for bot_id, names in report.parameters.items()]
     lists["tags"] = [[bot_id, *entries] for bot_id, entries in report.tags.items()]
@@ -185,6 +185,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         parameters=_by_task(document.get("parameters")),
         tags=_by_task(document.get("tags")),
         versions=_versions(document.get("versions")),
+        full_names=_names(document.get("full_names")),
         knows_versions="versions" in document,
         retentions=_retentions(document.get("retentions")),
         bots=_names(document.get("bots")),

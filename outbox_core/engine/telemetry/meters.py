@@ -41,6 +41,9 @@ class TargetKind(StrEnum):
     EFFECT = "effect"
     EVENT = "event"
 
+    HELD_TASK = "held_task"
+    """A call that a check holds. The alarm ends as soon as no call of its task is held."""
+
     TASK_NAME = "task_name"
     """All calls of a task."""
 
@@ -155,7 +158,7 @@ class Meters:
     def alarm_of_check(self, finding: Finding) -> None:
         """Raise the alarm of a failed check, or keep it active."""
         example_id = finding.example or log_context().get("event_id")
-        target = _example_target(example_id) if example_id else None
+        target = _example_target(example_id, is_held=finding.is_hold) if example_id else None
         example = f" ({_example_text(target)})" if target else ""
         self.alarm(Alarm.FAILED_CHECK, finding.key, f"{finding.detail}{example}. {finding.check.consequence}", target)
 
@@ -163,16 +166,16 @@ class Meters:
         """Count a settlement that was written. `timing` is given if a task ran."""
 
 
-def _example_target(example_id: str) -> Target:
+def _example_target(example_id: str, *, is_held: bool) -> Target:
     """Return a check's example. If it is the running task, it has its tenant, because tenants can share an id."""
     match split_key(log_context().get("effect_id", "")):
         case [tenant_id, kind, task_id] if (kind, task_id) == (TASKS, example_id):
-            return Target(TargetKind.TASK, task_id, tenant_id)
+            return Target(TargetKind.HELD_TASK if is_held else TargetKind.TASK, task_id, tenant_id)
         case _:
             return Target(TargetKind.EXAMPLE, example_id)
 
 
 def _example_text(target: Target) -> str:
-    if target.kind is TargetKind.TASK:
+    if target.kind is not TargetKind.EXAMPLE:
         return f"see `outbox tasks show {shlex.quote(target.id)} --tenant {target.tenant_id}`"
     return f"for example in {target.id}"

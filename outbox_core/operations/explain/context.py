@@ -11,14 +11,14 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.states import State
-from outbox_core.engine.model.workers import default_queue
-from outbox_core.engine.pauses.scopes import PauseKind, holds
+from outbox_core.engine.pauses.scopes import PauseKind
 from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
 from outbox_core.events.store.model import Cursor
 from outbox_core.operations.explain.history import moment
 from outbox_core.operations.limits.reading import declared_quotas, needed_quotas
+from outbox_core.operations.tasks.pausing import ActivePauses, pause_sentence
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
@@ -75,6 +75,7 @@ class ExplainContext:
         self.head = head.last_seq if head.last_seq >= self.cursor.seq else store.part(MongoEventLog).head().last_seq
         self.now: datetime = self.cursor.now
         self._pauses = pauses
+        self.pauses = ActivePauses(store.store, pauses)
         self.unreadable: list[str] = []
         self._card_exists: dict[str, bool] = {}
         self._sets: dict[str, Mapping[str, Subscription] | None] = {}
@@ -217,25 +218,23 @@ class ExplainContext:
         return self._describe_pause(lambda pause: pause.scope.kind is PauseKind.TENANT)
 
     def paused(self, sub_id: str, bot_id: str) -> str:
-        """Describe the pause of a subscription or its bot, or return "" if there is none."""
-        return self._describe_pause(
+        """Describe the pause of a subscription or what it runs, or return "" if there is none."""
+        by_name = self._describe_pause(
             lambda pause: (
                 (pause.scope.kind is PauseKind.SUBSCRIPTION and pause.scope.name == sub_id)
                 or (pause.scope.kind is PauseKind.BOT and pause.scope.name == bot_id)
             )
         )
+        selecting = {PauseKind.PATTERN, PauseKind.QUEUE}
+        if by_name or not any(pause.scope.kind in selecting for pause in self._pauses):
+            return by_name
+        subscription = self.subscriptions.get(sub_id)
+        pauses = self.pauses.of_subscription(self.store.tenant_id, subscription) if subscription else ()
+        return next((pause_sentence(pause) for pause in pauses if pause.scope.kind in selecting), "")
 
     def task_pauses(self, name: str, queue: StoredQueue, sub_id: str = "") -> list[Pause]:
         """Return the pauses of the tenant and those that select a task, given its name, queue and subscription."""
-        queue_name = queue.name or default_queue(self.workers or ())
-        applying = [pause for pause in self._pauses if pause.scope.applies_to(self.store.tenant_id)]
-        return [
-            one
-            for one in applying
-            if one.scope.kind is PauseKind.TENANT
-            or one.scope.holds_task(name, queue_name)
-            or holds([one.scope], sub_id, name)
-        ]
+        return self.pauses.of_task(self.store.tenant_id, name, queue.name, sub_id)
 
     def _describe_pause(self, applies: Callable[[Pause], bool]) -> str:
         for pause in self._pauses:

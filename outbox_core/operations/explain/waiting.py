@@ -31,7 +31,7 @@ from outbox_core.operations.health.store.write_probe import MongoWriteProbe, adv
 from outbox_core.operations.limits.reading import OF_TASK, shared_keys
 from outbox_core.operations.limits.store.waiting import MongoLimitedCalls
 from outbox_core.operations.masking import charges_for_display, quoted_key
-from outbox_core.operations.tasks.pausing import resume_command
+from outbox_core.operations.tasks.pausing import pause_sentence, resume_command
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import task_state
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
@@ -110,13 +110,18 @@ def _pauses(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     pauses = context.task_pauses(effect.name, effect.queue, effect.origin_sub_id or effect.sub_id)
     pauses = [pause for pause in pauses if pause.scope.kind is PauseKind.TENANT or not effect.is_revoked]
     for pause in pauses:
-        text = f"{pause.scope.as_tasks} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
+        text = pause_sentence(pause)
         cause = Cause("pause", "pauses", {"id": pause.scope.key})
         if pause.until:
             yield Reason(f"{text}; that ends at {moment(pause.until)}, or with `{resume_command(pause.scope)}`", cause)
         else:
             yield Fault(f"{text}; lift the pause with `{resume_command(pause.scope)}`", cause)
-    if effect.state == State.PAUSED and not pauses:
+    if effect.state != State.PAUSED or pauses:
+        return
+    if context.pauses.may_match_unknown_name(effect.tenant_id, effect.name):
+        unknown = "no worker has reported its full name, which a paused pattern may match"
+        yield Reason(f"{unknown}; see `outbox tasks paused`", Cause("pause", "pauses", {}))
+    else:
         yield "no pause holds it any more, so a worker will resume it"
 
 

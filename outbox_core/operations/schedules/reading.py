@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import islice, takewhile
@@ -12,12 +13,14 @@ from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.states import State
+from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
 from outbox_core.operations.health.store.write_probe import MongoWriteProbe, advice_on_workers
 from outbox_core.operations.tasks.model import message_arguments_text
+from outbox_core.operations.tasks.pausing import ActivePauses, pause_sentence
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.parameters import KnownParameters
-from outbox_core.tasks.periodic.firing import stored_call
+from outbox_core.tasks.periodic.firing import FOLLOWS_ROUTES, stored_call
 from outbox_core.tasks.periodic.saving import readable
 from outbox_core.tasks.periodic.store import MongoTaskSchedules
 from outbox_core.tasks.periodic.stored import ENTRIES, MAX_RECENT, Outcome, StoredSchedule
@@ -28,9 +31,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.engine.model.effect import NewTask
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Store
-    from outbox_core.tasks.periodic.stored import Record
+    from outbox_core.tasks.periodic.stored import Definition, Record
 
     Document = Mapping[str, Any]
 
@@ -74,6 +78,9 @@ class TaskSchedule:
 
     `state` is "active", "paused", "overdue", "failing", "broken" or "ended", and `note` explains it. `occurrences` are
     the last ones, newest first. `missed` and `merged` count since its creation.
+
+    It `is_skipping` its occurrences while the schedule itself is paused. If only its task, queue or tenant is paused,
+    its calls are stored and wait.
     """
 
     schedule_id: str
@@ -90,6 +97,7 @@ class TaskSchedule:
     occurrences: Sequence[Occurrence] = ()
     missed: int = 0
     merged: int = 0
+    is_skipping: bool = False
 
     @property
     def after_outage(self) -> str:
@@ -133,10 +141,13 @@ def describe(store: Store, documents: Sequence[Document]) -> list[TaskSchedule]:
     schedules = filter(None, map(readable, documents))
     ids = {task_key(one.definition.tenant, record.task_id) for one in schedules for record in one.recent}
     tasks = store.part(MongoTaskSchedules).outcomes(ids)
-    return [_describe(store, document, tasks, now) for document in documents]
+    pauses = ActivePauses(store, store.pauses.all())
+    return [_describe(store, document, tasks, pauses, now) for document in documents]
 
 
-def _describe(store: Store, document: Document, tasks: Mapping[str, StoredEffect], now: datetime) -> TaskSchedule:
+def _describe(
+    store: Store, document: Document, tasks: Mapping[str, StoredEffect], pauses: ActivePauses, now: datetime
+) -> TaskSchedule:
     identity: dict[str, Any] = {
         "schedule_id": str(document["_id"]),
         "name": one_line(stored_text(document, "name")),
@@ -157,6 +168,11 @@ def _describe(store: Store, document: Document, tasks: Mapping[str, StoredEffect
     blocked = len(list(takewhile(lambda row: row[1] and row[1].state == State.BLOCKED, rows)))
     error_text = stored_text(document, "error")
     state, note = _state(store, schedule, error_text, now) or _results_state(occurrences, blocked)
+    queue = _queue_of(definition, call, [task for _record, task in rows if task])
+    if state != "ended" and (of_task := pauses.of_task(definition.tenant, call.bot_id, queue)):
+        state = "paused" if state == "active" else state
+        waits = f"its calls wait, because {', and '.join(map(pause_sentence, of_task))}"
+        note = f"{note}; {waits}" if note else waits
     return TaskSchedule(
         **identity,
         state=state,
@@ -169,7 +185,15 @@ def _describe(store: Store, document: Document, tasks: Mapping[str, StoredEffect
         occurrences=occurrences,
         missed=schedule.missed,
         merged=schedule.merged,
+        is_skipping=bool(schedule.paused),
     )
+
+
+def _queue_of(definition: Definition, call: NewTask, latest_first: Sequence[StoredEffect]) -> str:
+    """Return the queue of a schedule's calls. If the worker that stores a call chooses it, the latest call shows it."""
+    is_routed_later = definition.is_local or json.loads(definition.call).get(FOLLOWS_ROUTES)
+    routed = (task.queue for task in latest_first if is_routed_later and task.name == call.bot_id)
+    return next(routed, StoredQueue.parse(call.queue)).name
 
 
 def _next_times(schedule: StoredSchedule, now: datetime) -> list[datetime]:

@@ -16,6 +16,7 @@ from outbox_core.operations.metrics.store.metrics import MongoMetricsStore
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from outbox_core.tasks.display import similar_names
+from outbox_core.tasks.full_names import FullNames
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskScan
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
@@ -107,7 +108,7 @@ def unknown_scope(store: Store, scope: Scope, bots: Iterable[str] = ()) -> str:
     elif scope.kind is PauseKind.QUEUE:
         problems.append(unknown_queue(store, scope.name))
     elif scope.kind is PauseKind.PATTERN:
-        names = task_names(store)
+        names = [store.part(FullNames).of(name) or name for name in task_names(store)]
         if not any(scope.holds_task(name, "") for name in names):
             problems.append(f"no known durable task matches {scope.name!r}{_near(scope.name, names)}")
     return "; ".join(filter(None, problems))

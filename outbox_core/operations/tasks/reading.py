@@ -1,6 +1,6 @@
 """Read and count the tasks that match a scan, with commands of bounded size.
 
-The few tasks of a tenant, name or tag are found without looking for them among all the others.
+The few tasks of a tenant, name, tag or state are found without looking for them among all the others.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from outbox_core.operations.tasks.model import is_stopped
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import MAX_CLAIMED, TaskState, task_state
+from outbox_core.tasks.store.scan_codec import passes_over_suspended
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -112,11 +113,17 @@ class TaskReader:
             return with_retries(self.runtime, partial(read, *args)) if to_end else read(*args)
 
         search = self.store.part(MongoSearch)
-        most = MAX_READ_SIZE if to_end else FIRST_READ_SIZE
-        if not self.ids and (narrowed := call(narrow, search, scan, most)):
+
+        def read_candidates(narrowed: Narrowed) -> Iterator[Read]:
+            if not narrowed.candidates:
+                yield Read((), 0, narrowed.after)
             for batch, after in narrowed.batches(limit):
                 rows = call(search.tasks, batch, limit)
                 yield Read(call(self._matching, rows), len(rows), after)
+
+        most = MAX_READ_SIZE if to_end else FIRST_READ_SIZE
+        if not self.ids and (narrowed := call(narrow, search, scan, most)):
+            yield from read_candidates(narrowed)
             if narrowed.after is None:
                 return
             scan = replace(scan, after=narrowed.after)
@@ -129,6 +136,9 @@ class TaskReader:
                 return
             scan = replace(scan, after=read.after)
             if size == FIRST_READ_SIZE and not (to_end or read.after.effect_id):  # It has found too few.
+                if passes_over_suspended(scan) and (narrowed := narrow(search, scan, MAX_READ_SIZE)):
+                    yield from read_candidates(narrowed)
+                    return
                 scan = replace(scan, blocked_ids=search.blocked_ids(scan, FIRST_READ_SIZE))
             size = size if read.after.effect_id else min(4 * size, MAX_READ_SIZE)
 
@@ -206,7 +216,8 @@ class Narrowed(NamedTuple):
 
 def narrow(search: MongoSearch, scan: TaskScan, most: int) -> Narrowed | None:
     """Return a scan's candidates, or None if they are not fewer than `most` and than the tasks that it would read."""
-    if not scan.states or scan.among is not None or scan.tags or not (scan.tenant_id or scan.is_by_name):
+    has_own_range = bool(scan.tenant_id or scan.is_by_name) and not scan.tags
+    if not scan.states or scan.among is not None or not (has_own_range or passes_over_suspended(scan)):
         return None
     after = None
     recent = scan.now - _RECENT

@@ -8,12 +8,10 @@ from datetime import timedelta
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
-from outbox_core.common.check_catalogue import Check
-from outbox_core.common.checks import subjects_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.engine.model.effect import PROJECTION
 from outbox_core.engine.model.stored_queues import StoredQueue
-from outbox_core.engine.telemetry.meters import REST, Alarm
+from outbox_core.engine.telemetry.meters import REST
 from outbox_core.engine.telemetry.task_runs import MAX_SERIES, OF_BOTS, By, Histogram, Runs, Series, TaskMetrics
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.states import TaskState
@@ -117,14 +115,6 @@ def task_summary(
         total=_total(stored, recent, minutes, exact=exact),
         exact=exact,
     )
-
-
-def changed_workflows(store: MetricsStore, summary: TaskSummary) -> list[str]:
-    """Return the names whose suspended calls may be held. Workers report a held call at each try, so none is read."""
-    names = [one.key for one in summary.by_name if one.suspended]
-    failed_checks = store.alarm_subjects(Alarm.FAILED_CHECK.value) if names else set()
-    changed = subjects_of(Check.WORKFLOW_CHANGED, failed_checks)
-    return [name for name in names if name in changed]
 
 
 def _runs_by_series(recorded: Mapping[Series, RecentRuns], *, all_work: bool) -> dict[Series, list[RecentRuns]]:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 _FIRING = "tasks_due"
-_OUTCOME = ["state", "outcome", "not_before", "attempts", "retries", "waits_for", "error_class"]
+_OUTCOME = ["state", "outcome", "not_before", "attempts", "retries", "waits_for", "error_class", "bot_id", "queue"]
 
 
 class MongoTaskSchedules:
@@ -100,7 +100,7 @@ class MongoTaskSchedules:
         return self._find({"has_failed": True}, "has_failed", limit, "tasks_failed")
 
     def outcomes(self, effect_ids: Collection[str]) -> Mapping[str, StoredEffect]:
-        """Return the fields from which the states of these tasks are derived."""
+        """Return the fields from which the states of these tasks are derived, and their names and queues."""
         if not effect_ids:
             return {}
         effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)

@@ -26,7 +26,7 @@ from outbox_core.engine.workflows.versions import STARTED_FIELDS, VERSION
 from outbox_core.errors import RetryLater
 from outbox_core.tasks.scan import LATEST_ERRORS, MATCH, UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
-from outbox_core.tasks.store.tag_indexes import TAG_INDEXES, tag_index, within_tag_index
+from outbox_core.tasks.store.tag_indexes import BY_TAG, TAG_INDEXES, tag_index, within_tag_index
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,14 +47,16 @@ _NEVER_RUNS: list[dict[str, Any]] = [
 """A retry lifts the revocation of a task that has failed or ended."""
 _RETRIED = [{"attempts": {"$gt": 0}}, {"retries": {"$gt": 0}}]
 _UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
+_NOT_RETRIED = {"attempts": {"$not": {"$gt": 0}}, "retries": {"$not": {"$gt": 0}}}
 
 _NOT_STARTED: dict[str, Any] = {field: {"$in": [None, "", [], {}]} for field in (VERSION, *STARTED_FIELDS, "waits_for")}
 STARTED = {"$or": [{"$nor": [_NOT_STARTED]}, HAS_CURRENT_WAIT]}
 """The tasks that have a `StoredEffect.version` or an open wait."""
 
 FAILED_BY_CHECK = {"state": State.FAILED.value, STOPPED: True, "undone_by": None}
+HELD = {f"{OPEN_WAIT}.held_at": {"$gt": ""}, **HAS_CURRENT_WAIT}
 _STOPPED: list[dict[str, Any]] = [
-    {**_UNFINISHED, f"{OPEN_WAIT}.held_at": {"$gt": ""}, **HAS_CURRENT_WAIT},
+    {**_UNFINISHED, **HELD},
     {**_UNFINISHED, STOPPED: True, "error_class": RetryLater.__name__, "waiting_since": {"$exists": True}},
     FAILED_BY_CHECK,
 ]
@@ -128,19 +130,53 @@ def scan_index(scan: TaskScan, *, by_error: bool = False) -> str:
     return "tasks_in_workflows" if scan.workflows else name
 
 
+def passes_over_suspended(scan: TaskScan) -> bool:
+    """Return whether a scan of work that is not done would have to read each suspended task to leave it out.
+
+    Suspended tasks are pending, like waiting, scheduled and retrying ones. The indexes of names can tell them apart.
+    """
+    stored = {one for state in scan.states for one in STORED_STATES[state]}
+    if State.PENDING not in stored or State.DONE in stored or TaskState.SUSPENDED in scan.states or scan.with_held:
+        return False
+    return scan_index(scan) in {"tasks", "tasks_in_workflows", BY_TAG} and TASK in scan.kinds
+
+
+def blocked_range(scan: TaskScan) -> dict[str, Any]:
+    """Return the keys of `tasks_by_name` that leave out the waiting signals, or none if the scan may select them."""
+    selects_own = scan.name is not None or scan.with_own or scan.with_outputs or scan.tags
+    return {} if selects_own else {"bot_id": {"$nin": [DELIVER, SIGNAL_ENTITY]}}
+
+
 def candidate_ranges(scan: TaskScan) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield indexes with filters on their keys. Together they contain all work of a scan's name, or else its tenant."""
-    if not scan.is_by_name:
+    """Yield indexes with filters on their keys. Together they contain all work of a scan's name, states or tenant."""
+    is_by_state = passes_over_suspended(scan)
+    if not (scan.is_by_name or is_by_state):
         yield "_id_", prefix_range(join_key(scan.tenant_id or "", ""))
         return
     for part in scan.parts():
         index, kind = ("tasks", TASK) if TASK in part.kinds else ("bots", {"$in": [LAUNCH, PROJECTION]})
-        query = {"kind": kind, "bot_id": _terms(part)["bot_id"]}
+        query = {"kind": kind} if scan.name is None else {"kind": kind, "bot_id": _terms(part)["bot_id"]}
         if scan.tenant_id:
             query["tenant_id"] = scan.tenant_id
         own_indexes = {State.CLAIMED.value: index, State.DONE.value: "done_by_name"}
+        ranges = {
+            State.PENDING.value: _pending_ranges(scan) if is_by_state else [{}],
+            State.BLOCKED.value: [blocked_range(scan)],
+        }
         for state in _range(part)["state"]["$in"]:
-            yield own_indexes.get(state, f"{index}_by_name"), {**query, "state": state}
+            for keys in ranges.get(state, [{}]):
+                yield own_indexes.get(state, f"{index}_by_name"), {**query, "state": state, **keys}
+
+
+def _pending_ranges(scan: TaskScan) -> list[dict[str, Any]]:
+    """Return filters on the keys of an index of names for the scan's pending states. They do not overlap."""
+    later = {"$gt": scan.now}
+    ranges: dict[TaskState, list[dict[str, Any]]] = {
+        TaskState.WAITING: [{**_NOT_RETRIED, "not_before": {"$not": later}}],
+        TaskState.SCHEDULED: [{**_NOT_RETRIED, "not_before": later}],
+        TaskState.RETRYING: [{"attempts": {"$gt": 0}}, {**_NOT_RETRIED, "retries": {"$gt": 0}}],
+    }
+    return [{**_NOT_SUSPENDED, **keys} for state, own in ranges.items() if state in scan.states for keys in own]
 
 
 def error_filter(scan: TaskScan) -> dict[str, Any]:

@@ -25,7 +25,6 @@ from outbox_core.engine.mongo.errors import translated
 from outbox_core.engine.mongo.indexes import BY_ID, COUNT_S, STATE_INDEX
 from outbox_core.engine.store.effects_codec import EFFECTS, RUNS
 from outbox_core.engine.store.workers import WORKERS, decode_workers
-from outbox_core.engine.workflows.steps import DELIVER, SIGNAL_ENTITY
 from outbox_core.engine.workflows.versions import VERSION
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.parameters import KnownParameters
@@ -42,6 +41,8 @@ from outbox_core.tasks.states import MAX_CLAIMED, TaskState, started_ids
 from outbox_core.tasks.store.effects.reading import FINISHED_AT
 from outbox_core.tasks.store.matches import MongoMatches
 from outbox_core.tasks.store.scan_codec import (
+    HELD,
+    blocked_range,
     candidate_ranges,
     error_filter,
     error_stages,
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.scan import TaskScan
 
 _MAX_ERROR_GROUPS = 2_000
+_MAX_MAYBE_HELD = 10_000
 _NEWEST_FIRST = [("created_at", -1), ("seq", -1)]
 _RUN_FIELDS = ["bot_id", "started_at", "finished_at", "result", "error"]
 _T = TypeVar("_T")
@@ -135,9 +137,9 @@ class MongoSearch:
         return ScanExtent(0, None)
 
     def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
-        """Return the positions of the matches of a scan that has a tenant or `is_by_name`, in its order.
+        """Return the positions of the matches of a scan, in its order.
 
-        Reads only the work of that name or tenant, and returns None if there are `limit` or more effects of it.
+        Reads only the work in its `candidate_ranges`, and returns None if they have `limit` or more effects.
         """
         with UnlessIndexIsPending():
             return self._candidates(scan, limit)
@@ -168,13 +170,28 @@ class MongoSearch:
 
         Waiting signals share the index of a scan, which would have to read each of them to leave it out.
         """
-        selects_own = scan.name is not None or scan.with_own or scan.with_outputs
-        if selects_own or TaskState.WAITING not in scan.states or scan_index(scan) != "tasks":
+        without_signals = blocked_range(scan)
+        if not without_signals or TaskState.WAITING not in scan.states or scan_index(scan) != "tasks":
             return None
-        query = {"state": State.BLOCKED.value, "kind": TASK, "bot_id": {"$nin": [DELIVER, SIGNAL_ENTITY]}}
+        query = {"state": State.BLOCKED.value, "kind": TASK, **without_signals}
         with translated():
             ids = ids_of(self._database[EFFECTS].find(query, ["_id"], hint="tasks_by_name", limit=limit))
         return tuple(ids) if len(ids) < limit else None
+
+    def may_have_held(self, name: str, next_try_by: datetime) -> bool:
+        """Return whether a call of a task is held, or too many of its calls are due by that time to tell."""
+        effects = self._database[EFFECTS]
+        of_task = {"kind": TASK, "bot_id": name}
+        states = {"$in": [State.PENDING.value, State.PAUSED.value]}
+        between_tries = ("tasks_by_name", {**of_task, "state": states, "not_before": {"$lte": next_try_by}})
+        claimed = ("tasks", {**of_task, "state": State.CLAIMED.value})
+        with UnlessIndexIsPending(), translated():
+            return any(  # A try may begin or end between two reads.
+                effects.count_documents(keys, hint=index, limit=_MAX_MAYBE_HELD) == _MAX_MAYBE_HELD
+                or effects.count_documents({**keys, **HELD}, hint=index, limit=1)
+                for index, keys in (between_tries, claimed, between_tries)
+            )
+        return True
 
     def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
         """Return the first tasks that match."""
