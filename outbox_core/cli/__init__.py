@@ -40,7 +40,7 @@ _EVENT_COMMANDS = {
     "ingest": ("ingest", "Import GitHub webhook deliveries or CloudEvents."),
     "consumers": ("consumers", "Manage consumers of deletions and restores."),
 }
-_BOT_COMMANDS = {
+_OTHER_COMMANDS = {
     "effects": ("effects", "List, show and cancel effects (queued and finished jobs)."),
     "dead": ("dead", "Inspect, replay and discard failed work (dead letters)."),
     "audit": ("audit", "Check for missing or modified events and effects."),
@@ -50,9 +50,9 @@ _BOT_COMMANDS = {
 _SECTIONS = {
     "Commands": _TASK_COMMANDS,
     "Commands for events": _EVENT_COMMANDS,
-    "Commands for bots and boards": _BOT_COMMANDS,
+    "Other commands": _OTHER_COMMANDS,
 }
-_COMMANDS = {**_TASK_COMMANDS, **_EVENT_COMMANDS, **_BOT_COMMANDS}
+_COMMANDS = {**_TASK_COMMANDS, **_EVENT_COMMANDS, **_OTHER_COMMANDS}
 
 EXIT_CODES = """\b
 Exit codes:

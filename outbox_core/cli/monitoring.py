@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, generate_latest, start_http_ser
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.options import json_option, tenant_option
 from outbox_core.cli.output import fields_of, instant_text, print_json, print_table, relay_fields, table_text
-from outbox_core.cli.pausing import pause_document
+from outbox_core.cli.pausing import pause_document, scope_text
 from outbox_core.common.terminal import say
 from outbox_core.dev.supervisor import StopRequested, stop_signals
 from outbox_core.errors import ConfigurationError, TransientError
@@ -21,7 +21,7 @@ from outbox_core.operations.metrics.prometheus import Snapshots, exported
 from outbox_core.operations.stats import is_done, tenant_stats
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
     from datetime import timedelta
 
     from outbox_core.engine.pauses.scopes import Pause
@@ -62,7 +62,7 @@ def stats(*, tenant: str, watch: bool, interval: float, as_json: bool) -> None:
             _print_stats(found, pauses, as_json=as_json, redraw=not as_json and sys.stdout.isatty())
 
 
-def _read_with_retry(outbox: Outbox, tenant: str, interval: float) -> tuple[TenantStats, Sequence[Pause]]:
+def _read_with_retry(outbox: Outbox, tenant: str, interval: float) -> tuple[TenantStats, Mapping[Pause, str]]:
     """Retry until the store responds, reporting each outage once."""
     reported = False
     while True:
@@ -75,11 +75,12 @@ def _read_with_retry(outbox: Outbox, tenant: str, interval: float) -> tuple[Tena
             time.sleep(interval)
 
 
-def _pauses(outbox: Outbox, tenant: str) -> Sequence[Pause]:
-    return [pause for pause in outbox.paused() if pause.scope.tenant_id in {tenant, ""}]
+def _pauses(outbox: Outbox, tenant: str) -> Mapping[Pause, str]:
+    """Return the pauses of a tenant, each with what it applies to."""
+    return {one: scope_text(outbox, one.scope) for one in outbox.paused() if one.scope.tenant_id in {tenant, ""}}
 
 
-def _print_stats(found: TenantStats, pauses: Sequence[Pause], *, as_json: bool, redraw: bool) -> None:
+def _print_stats(found: TenantStats, pauses: Mapping[Pause, str], *, as_json: bool, redraw: bool) -> None:
     if as_json:
         counts = {"rows": dict(sorted(found.rows.items())), "undrained": found.undrained, "live": found.live}
         print_json({**fields_of(found), **counts, "pauses": [pause_document(pause) for pause in pauses]})
@@ -93,7 +94,7 @@ def _print_stats(found: TenantStats, pauses: Sequence[Pause], *, as_json: bool, 
         ("subscriptions", f"{found.subscriptions}, enabled {found.enabled}"),
         *((f"calls {state}", count) for state, count in sorted(calls.items())),
         ("next due", instant_text(found.next_due) or "nothing"),
-        *(("paused", f"{pause.scope} since {instant_text(pause.at)} by {pause.by}: {pause.why}") for pause in pauses),
+        *(("paused", f"{what} since {instant_text(one.at)} by {one.by}: {one.why}") for one, what in pauses.items()),
     ]
     if redraw:
         click.echo("\x1b[H\x1b[J" + table_text(("", ""), rows), nl=False)

@@ -166,19 +166,21 @@ def paused(*, as_json: bool) -> None:
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         found = outbox.paused()
+        rows = [] if as_json else [_table_row(item, is_task=_is_of_task(outbox, item.scope)) for item in found]
     if as_json:
         print_json({"pauses": [pause_document(item) for item in found]})
         return
     if not found:
         say("nothing is paused")
     columns = ("kind", "tenant", "name", "since", "by", "why", "resume with")
-    print_table(columns, map(_table_row, found), folds=("name", "why", "resume with"))
+    print_table(columns, rows, folds=("name", "why", "resume with"))
 
 
-def _table_row(item: Pause) -> tuple[object, ...]:
+def _table_row(item: Pause, *, is_task: bool) -> tuple[object, ...]:
     scope = item.scope
     why = f"{item.why} (until {instant_text(item.until)})" if item.until else item.why
-    return scope.kind, scope.tenant_id or "(all)", scope.name, item.at, item.by, why, _resume_command(scope)
+    kind, command = ("task", resume_command(scope)) if is_task else (scope.kind, _resume_command(scope))
+    return kind, scope.tenant_id or "(all)", scope.name, item.at, item.by, why, command
 
 
 @dataclass(frozen=True)
@@ -191,10 +193,17 @@ _Targets = list[Scope] | _NamedSubscription | tuple[str, tuple[str, ...]]
 """Scopes, a subscription, or a tenant and consumer ids. No ids means every consumer that is not retired."""
 
 
-def _describe(outbox: Outbox, scope: Scope) -> str:
-    """A task is paused as a bot with its name."""
-    is_task = scope.kind is PauseKind.BOT and scope.name in outbox.task_names()
-    return scope.as_tasks if is_task else str(scope)
+def scope_text(outbox: Outbox, scope: Scope) -> str:
+    """Describe what a pause applies to."""
+    return scope.as_tasks if _is_of_task(outbox, scope) else str(scope)
+
+
+def _is_of_task(outbox: Outbox, scope: Scope) -> bool:
+    """A task is paused as a bot with its name. A name is a bot's only if a subscription runs it, and no task has it."""
+    if scope.kind is not PauseKind.BOT:
+        return False
+    is_subscribed = scope.name in bots_in_use(outbox.store.database)
+    return not is_subscribed or "." in scope.name or scope.name in outbox.task_names()
 
 
 def _confirm_if_unknown(outbox: Outbox, scope: Scope, *, yes: bool) -> None:
@@ -237,7 +246,7 @@ def _pause(targets: _Targets, why: str, by: str, *, as_json: bool, yes: bool = F
         for scope in scopes:
             _confirm_if_unknown(outbox, scope, yes=yes)
         changed = {scope: outbox.pause(scope, by=by, why=why) for scope in scopes}
-        names = {scope: _describe(outbox, scope) for scope in changed}
+        names = {scope: scope_text(outbox, scope) for scope in changed}
     if as_json:
         print_json({"paused": [{**scope_document(scope), "changed": item} for scope, item in changed.items()]})
         return
@@ -251,7 +260,7 @@ def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
         for scope in _scopes(outbox, targets):
             with _progress(shown=_on_a_terminal() and not as_json) as on_progress:
                 results[scope] = outbox.resume(scope, by=by, why=why or NO_REASON, tell=on_progress)
-        names = {scope: _describe(outbox, scope) for scope in results}
+        names = {scope: scope_text(outbox, scope) for scope in results}
         remaining = {scope: _pause_for_all_tenants(outbox, scope) for scope in results}
     if as_json:
         reported = [

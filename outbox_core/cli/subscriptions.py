@@ -70,7 +70,7 @@ def _terms(option: str, name: str, text: str) -> Decorator:
 
 
 _subscription_options = stacked(
-    click.option("--bot", "bot_id", metavar="BOT", help="Name of the durable task or bot to run."),
+    click.option("--bot", "bot_id", metavar="BOT", help="Name of the durable task or other subscriber to run."),
     _terms(
         "--source",
         "sources",
@@ -350,10 +350,11 @@ def _require_reachable(sub: Subscription) -> None:
 def _require_bot(outbox: Outbox, sub: Subscription) -> None:
     load_handlers(outbox)
     if not check_handler(sub, outbox.tasks):
-        available = ", ".join(sorted(bot.bot_id for bot in registry)) or "none: OUTBOX_BOTS names no module"
+        bots = sorted(bot.bot_id for bot in registry)
+        available = ", ".join([*bots, *sorted(outbox.tasks.keys())]) or "none"
         with_app = "for those of your app, use `celery -A APP outbox`; " if celery_app() is None else ""
         raise InvalidInputError(
-            f"unknown task or bot {sub.bot_id!r}; available: {available} "
+            f"unknown {'task or bot' if bots else 'task'} {sub.bot_id!r}; available: {available} "
             f"({with_app}if only workers define it, pass --allow-unknown-bot)"
         )
 

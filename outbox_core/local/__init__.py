@@ -153,7 +153,7 @@ class LocalOutbox(Outbox):
             # A claim can move a call to another queue without running anything.
             if not progressed and self.twin.due_queues().keys() <= due_queues.keys():
                 return
-        raise OutboxError("endless loop: new work keeps being created; check for a bot that triggers itself")
+        raise OutboxError("endless loop: new work keeps being created; check for work that triggers itself")
 
     @property
     def closed_queues(self) -> ClosedQueues:
@@ -313,7 +313,7 @@ class Turns(Hints):
             with suppress(OutboxError):
                 # Errors are already logged, and settle_all retries.
                 work()
-        _log.error("stopped after %d consecutive turns; check for a bot that triggers itself", _MAX_TURNS)
+        _log.error("stopped after %d consecutive turns; check for work that triggers itself", _MAX_TURNS)
         state.queue.clear()
         return False
 

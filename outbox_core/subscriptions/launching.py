@@ -273,7 +273,8 @@ def _for_other_workers(runtime: Runtime, job: EventJob) -> Outcome:
     if is_elsewhere and job.effect.moved_to is None and not missing_event(job):
         placement = placement_of(runtime, subscription, job.event, keyed=not job.effect.ordering_key)
         return Rerouted(next_placement(job.effect, placement or Placement()))
-    return PassedOver(f"{THIS_WORKER} does not know the bot {subscription.bot_id!r}")
+    noun = "task" if subscription.calls_task or "." in subscription.bot_id else "bot"
+    return PassedOver(f"{THIS_WORKER} does not know the {noun} {subscription.bot_id!r}")
 
 
 def run_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Outcome | None:

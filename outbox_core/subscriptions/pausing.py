@@ -62,15 +62,15 @@ def pause_work(
         write = partial(store.part(MongoPauses).pause, scope, request, duration)
     changed = _with_retries(runtime, runtime.limits.gap_grace, write)
     if changed:
-        _log.warning("%s is paused by %s: %s", _label(scope), request.by, request.why)
+        _log.warning("%s is paused by %s: %s", _label(runtime, scope), request.by, request.why)
     if scope.kind is not PauseKind.CONSUMER and may_have_workers(store.workers):
         runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
     return changed
 
 
-def _label(scope: Scope) -> str:
+def _label(runtime: Runtime, scope: Scope) -> str:
     """A pause by name does not record whether the name is a task's or a bot's."""
-    return f"task or {scope}" if scope.kind is PauseKind.BOT else str(scope)
+    return str(scope) if runtime.bots.get(scope.name) else scope.as_tasks
 
 
 def _pause_consumer(store: Store | LifecycleDatabase, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
@@ -108,7 +108,7 @@ def resume_work(
         write = partial(store.part(MongoPauses).resume, scope, request)
     if not _with_retries(runtime, timeout, write):
         return Resumed(changed=False)
-    _log.warning("%s is resumed by %s: %s", _label(scope), request.by, request.why)
+    _log.warning("%s is resumed by %s: %s", _label(runtime, scope), request.by, request.why)
     subscriptions: Iterable[tuple[str, str]] = ()
     match scope.kind:
         case PauseKind.TENANT:

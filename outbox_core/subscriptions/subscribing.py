@@ -62,7 +62,7 @@ def target_of(target: str | NamedTask, tasks: Tasks) -> tuple[str, Tasks]:
         return (task_bot_id(target) if is_task else target), tasks
     outbox = getattr(getattr(target, "app", None), "outbox", None)
     if outbox is None:
-        raise InvalidInputError(f"bot id: {target!r:.80} is neither a name nor a task of an app with install(app)")
+        raise InvalidInputError(f"{target!r:.80} is neither a name nor a task of an app with install(app)")
     return task_bot_id(target.name), outbox.tasks
 
 

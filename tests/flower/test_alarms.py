@@ -9,9 +9,11 @@ from playwright.sync_api import expect
 from outbox_core.engine.model.outcomes import PassedOver
 from outbox_core.engine.run.running import report_unknown
 from outbox_core.engine.telemetry.meters import Alarm, Target, TargetKind
-from tests.flower.documents import Documents
+from outbox_core.operations.tasks.held import changed_workflows
+from tests.flower.documents import OPERATOR, Documents
 from tests.flower.kit_browser import look_on_both, page, pytestmark  # noqa: F401 - pytest uses them
 from tests.flower.pages import MARKUP, links, loaded
+from tests.waiting import wait_until
 
 # ruff: noqa: F811 - the imported fixtures
 
@@ -41,6 +43,43 @@ def test_a_failed_check_links_to_its_call_and_to_all_calls(page, documents):
     page.go_back()
     page.get_by_role("link", name="All calls of docs.process").click()
     expect(page.locator("[data-key] .outbox-id")).to_have_text(["order:17/a"])
+
+
+@pytest.mark.parametrize("checks", [["workflow-changed"], ["workflow-changed", "step-not-reached"]], ids=len)
+def test_the_alarm_of_a_hold_ends_with_the_last_held_call(page, documents, checks):
+    outbox = documents.outbox
+    outbox.runtime.checks.on_failure = outbox.runtime.meters.failed_check  # As in a worker.
+
+    def run(code, *task_ids):
+        documents.release(code)
+        outbox.find_tasks(*task_ids).change("run", **OPERATOR)
+        outbox.run_slice("default")
+        outbox.flush_meters()
+
+    documents.release(documents.reviewing)
+    for task_id in ("first", "second"):
+        documents.process.apply_async(task_id=task_id)
+    outbox.run_slice("default")
+    run(
+        documents.paying if len(checks) == 1 else lambda step: step.run("ask", documents.work, "ask"), "first", "second"
+    )
+    page.goto("/outbox")
+    expect(page.locator(".alert-danger")).to_have_count(len(checks))
+    expect(page.locator(".alert-danger", has_text="is held").get_by_role("link", name="Show the task")).to_be_visible()
+    look_on_both(page, "held")
+
+    (example,) = {alarm.target.id for alarm in outbox.overview().conditions}
+    outbox.find_tasks(example).change("cancel", **OPERATOR)
+    assert outbox.overview().alarms == {"failed_check": len(checks)}
+    assert changed_workflows(outbox.store, outbox.task_summary()) == ["docs.process"]
+
+    outbox.runtime.meters.alarm(Alarm.FAILED_CHECK, "undo-after-step:docs.process", "another check")
+    run(documents.reviewing, "first", "second")
+    assert outbox.overview().alarms == {"failed_check": 1}
+    assert changed_workflows(outbox.store, outbox.task_summary()) == []
+    wait_until(lambda: page.reload() and page.locator(".alert-danger").count() == 1)
+    expect(page.locator(".alert-danger")).to_contain_text("another check")
+    look_on_both(page, "rolled-back")
 
 
 def test_other_alarms_link_to_their_work(client, documents):

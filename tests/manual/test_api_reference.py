@@ -85,8 +85,9 @@ def test_dir_lists_the_public_names():
     assert set(outbox_core.__all__) <= set(dir(outbox_core))
 
 
-def test_the_help_mentions_bots_and_boards_only_in_its_last_section():
+def test_the_help_mentions_effects_and_boards_only_in_its_last_section():
     text = CliRunner().invoke(outbox, ["--help"]).output
-    before, _, last = text.partition("Commands for bots and boards:")
+    before, _, last = text.partition("Other commands:")
     assert re.findall(r"^  (\w+)  ", last, re.MULTILINE) == ["effects", "dead", "audit", "boards", "cards"]
     assert not re.search(r"\b(effect|bot|dead letter|board|card|append)s?\b", before)
+    assert "bot" not in last

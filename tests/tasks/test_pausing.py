@@ -62,8 +62,8 @@ def test_the_log_names_what_was_paused_and_resumed_and_who_did_it(app, caplog):
     app.outbox.pause_tasks("shop.charge", by="ann", why="outage")
     app.outbox.resume_tasks("shop.charge", by="ann", why="fixed")
     assert caplog.messages == [
-        "task or bot shop.charge for all tenants is paused by ann: outage",
-        "task or bot shop.charge for all tenants is resumed by ann: fixed",
+        "task shop.charge is paused by ann: outage",
+        "task shop.charge is resumed by ann: fixed",
     ]
 
 

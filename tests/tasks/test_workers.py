@@ -262,7 +262,7 @@ def test_the_command_line_subscribes_a_task_that_the_app_imports(deploy):
             [*argv, *options], cwd=shop.folder, env=shop.environment, capture_output=True, text=True, check=False
         )
 
-    assert "unknown task or bot 'mail.missing'" in subscribe("--bot=mail.missing").stderr
+    assert "unknown task 'mail.missing'" in subscribe("--bot=mail.missing").stderr
     assert "missing a required argument: 'event'" in subscribe("--bot=mail.welcome").stderr
     assert subscribe("--bot=mail.welcome", "--args-var=event").returncode == 0
     assert [one.bot_id for one in shop.app.outbox.tenant("acme").part(MongoSubscriptions).all()] == ["mail.welcome"]

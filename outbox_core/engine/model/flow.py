@@ -277,8 +277,8 @@ def _parse_use(member: object) -> LimitUse:
 def _require_function(value: object) -> None:
     if not callable(value):
         raise InvalidInputError(
-            f"ordering_key: {value!r:.80} is not a function; use for example `lambda event: event.data['order_id']` "
-            "for a bot, or `lambda order_id: order_id` for a task"
+            f"ordering_key: {value!r:.80} is not a function; use for example `lambda order_id: order_id`, "
+            "which takes the same arguments as a task, or else the event"
         )
     require_synchronous(value, "ordering_key", InvalidInputError)
 

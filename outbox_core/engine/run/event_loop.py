@@ -255,7 +255,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
     """
     if in_task_loop():
         coroutine.close()
-        raise InvalidInputError("an async bot or task cannot run another eagerly; await its function instead")
+        raise InvalidInputError("an async task cannot run another eagerly; await its function instead")
     thread = _TaskThread()
     with sharing_connections(thread):
         return _Run(thread).run(coroutine)

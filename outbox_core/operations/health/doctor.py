@@ -357,7 +357,8 @@ class Doctor:
         unknown = [name for name in used if not (runtime.bots.get(name) or runtime.tasks.get(name))]
         of_others = {name for worker in self._services.others for name in (*worker.tasks, *worker.bots)}
         unknown = [name for name in unknown if name not in of_others]
-        self._has_bots = bool(next(self._outbox.tenants(having="subscriptions"), ""))
+        are_tasks = bool(used) and all(runtime.tasks.get(name) or "." in name for name in used)
+        self._has_bots = not are_tasks and bool(next(self._outbox.tenants(having="subscriptions"), ""))
         if self._reported_tasks is not None:
             unknown = [name for name in unknown if name not in self._reported_tasks]
             # Workers do not report their bots.

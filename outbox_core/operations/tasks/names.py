@@ -47,7 +47,7 @@ def unknown_name(store: Store, name: str, others: Iterable[str] = ()) -> str:
     if task_bot_id(name) in names or is_built_in(name):
         return ""
     advice = _suggestion(similar_names(task_bot_id(name), names)) or "; this does not apply to ordinary tasks"
-    return f"no {'bot or ' if names - set(tasks) else ''}durable task named {name!r} is known{advice}"
+    return f"no {'subscriber or ' if names - set(tasks) else ''}durable task named {name!r} is known{advice}"
 
 
 def unknown_queue(store: Store, queue: str) -> str:

@@ -139,7 +139,7 @@ def use_for(
     advice = "call the task with `delay()`, and start a thread's function with `contextvars.copy_context().run`"
     if (task := _worker_task()) and current_attempt.get() is None:
         advice = f"{task.name} runs from a broker message, so make it durable where it is defined and where it is sent"
-    raise InvalidInputError(f"run_once works only in a running durable task or bot; {advice}")
+    raise InvalidInputError(f"run_once works only in a running durable task or subscriber; {advice}")
 
 
 def _stored_receipt(
