@@ -50,6 +50,9 @@ def test_the_alarm_of_a_hold_ends_with_the_last_held_call(page, documents, check
     outbox = documents.outbox
     outbox.runtime.checks.on_failure = outbox.runtime.meters.failed_check  # As in a worker.
 
+    def returning_early(step):
+        step.run("ask", documents.work, "ask")
+
     def run(code, *task_ids):
         documents.release(code)
         outbox.find_tasks(*task_ids).change("run", **OPERATOR)
@@ -60,9 +63,7 @@ def test_the_alarm_of_a_hold_ends_with_the_last_held_call(page, documents, check
     for task_id in ("first", "second"):
         documents.process.apply_async(task_id=task_id)
     outbox.run_slice("default")
-    run(
-        documents.paying if len(checks) == 1 else lambda step: step.run("ask", documents.work, "ask"), "first", "second"
-    )
+    run(returning_early if "step-not-reached" in checks else documents.paying, "first", "second")
     page.goto("/outbox")
     expect(page.locator(".alert-danger")).to_have_count(len(checks))
     expect(page.locator(".alert-danger", has_text="is held").get_by_role("link", name="Show the task")).to_be_visible()

@@ -31,7 +31,7 @@ def test_a_row_shows_its_wait_beside_its_progress_and_a_turn_names_its_signal(pa
     for path, table in (("tasks", "Tasks"), ("workflows", "Workflows")):
         page.goto(f"/outbox/{path}")
         expect(row(page, table, "docs.process")).to_contain_text("2 items")
-        expect(row(page, table, "docs.process")).to_contain_text("'add' or 'remove'")
+        expect(row(page, table, "docs.process")).to_contain_text("waits for a signal in the step 'next'")
         look_on_both(page, f"entity-{path}")
     page.goto("/outbox/task?id=one")
     expect(row(page, "Workflow", "Turn 2")).to_contain_text("next (signal 'add'), apply")

@@ -14,12 +14,17 @@ LONG = "shop.billing.reconciliation.tasks.reconcile_outstanding_customer_invoice
 WHY = f"the ledger is down {MARKUP}"
 
 
+def echo(event=None):
+    return event
+
+
 @pytest.mark.parametrize("scope", [{"name": "shop.c*"}, {"queue": "mail"}], ids=["pattern", "queue"])
 def test_subscriptions_and_schedules_show_the_pause_of_their_task(page, app, documents, scope):
     outbox = documents.outbox
-    for name, queue in (("shop.confirm", "mail"), ("shop.ship", None)):
+    app.conf.task_routes = {"shop.confirm": {"queue": "mail"}}
+    for name in ("shop.confirm", "shop.ship"):
         options = {"base": DurableTask, "on": Match(types=["order.placed"]), "shared": False}
-        task = app.task(name=name, queue=queue, **options)(lambda event: event)
+        task = app.task(name=name, **options)(echo)
         outbox.schedule_task(f"nightly-{name}", task.s({}), every="1d")
     outbox.declare_subscriptions()
     outbox.pause_tasks(**scope, by="ann", why=WHY)
@@ -42,7 +47,7 @@ def test_subscriptions_and_schedules_show_the_pause_of_their_task(page, app, doc
 
 
 def test_a_task_with_a_long_name_shows_the_pattern_that_pauses_it(page, app, documents):
-    reconcile = app.task(name=LONG, base=DurableTask, shared=False)(lambda: None)
+    reconcile = app.task(name=LONG, base=DurableTask, shared=False)(echo)
     documents.outbox.pause_tasks("shop.*", by="ann", why=WHY)
     reconcile.apply_async(task_id="one")
     documents.kit.run_for("1m")

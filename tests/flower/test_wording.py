@@ -39,9 +39,8 @@ def test_pages_about_subscribers_use_the_words_of_tasks(failed_call, flower):
     client = flower(**BASIC)
     events = [f"/event?tenant=default&id={event_id}" for event_id in ("placed", "misspelt")]
     for path in (*LISTS, *events, f"/task?id={failed_call.task_id}", "/action?do=replay-all", "/action?do=discard-all"):
-        assert (
-            re.findall(r"(?i)effect|\bbots?\b|\bdead\b|replay|discard|append|drained", text_of(client, path)) == []
-        ), path
+        jargon = re.findall(r"(?i)effect|\bbots?\b|\bdead\b|replay|discard|append|drained", text_of(client, path))
+        assert jargon == [], path
     assert re.search(r"Status\s+no subscription matched", text_of(client, events[1]))
     assert "No events are scheduled" in text_of(client, "/schedules")
 

@@ -1,6 +1,6 @@
 """The waiting, scheduled and retrying tasks are found without reading the suspended ones, which are also pending."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -10,8 +10,9 @@ from tests.stores.profiling import profiled
 
 pytestmark = pytest.mark.long
 
+SINCE = datetime(2000, 1, 1, tzinfo=UTC)
 STATES = ["waiting", "scheduled", "retrying", "waiting,scheduled,retrying"]
-FILTERS = [{}, {"name": "shop.ship"}, {"tenant": "default"}, {"queue": "celery"}, {"tags": {"a": "b"}, "since": "9d"}]
+FILTERS = [{}, {"name": "shop.ship"}, {"tenant": "default"}, {"queue": "celery"}, {"tags": {"a": "b"}, "since": SINCE}]
 
 
 def entities(now, count):

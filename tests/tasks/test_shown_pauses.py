@@ -15,8 +15,9 @@ WHY = ("--why", "the ledger is down", "--yes")
 pytestmark = pytest.mark.long
 
 
-def subscriber(app, name, **options):
-    task = app.task(name=name, base=DurableTask, on=Match(types=["a"]), shared=False, **options)(lambda event: event)
+def subscriber(app, name, queue="celery"):
+    app.conf.task_routes = {name: {"queue": queue}}
+    task = app.task(name=name, base=DurableTask, on=Match(types=["a"]), shared=False)(lambda event: event)
     app.outbox.declare_subscriptions()
     app.outbox.schedule_task("nightly", task.s({}), every="1d")
     return task
