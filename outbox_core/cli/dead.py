@@ -97,7 +97,7 @@ _filter_options = stacked(
         multiple=True,
         help="Filter by kind. Repeatable.",
     ),
-    click.option("--bot", metavar="BOT", help="Filter by bot."),
+    click.option("--bot", metavar="BOT", help="Filter by the name of the task or subscriber."),
     click.option("--subscription", metavar="ID", help="Filter by subscription."),
     click.option("--consumer", metavar="CONSUMER", help="Filter by consumer."),
     click.option("--error-class", metavar="NAME", help="Filter by exception class name."),

@@ -97,9 +97,9 @@ def list_command(*, tenant: str, state: str | None, sub_id: str | None, after: s
         print_json({"effects": [_listed(effect) for effect in found], "next_after": next_after})
         return
     print_table(
-        ("seq", "subscription", "bot", "state", "outcome", "failures", "due", "finished", "effect", "last error"),
+        ("seq", "subscription", "name", "state", "outcome", "failures", "due", "finished", "effect", "last error"),
         (_table_row(effect) for effect in found),
-        folds=("subscription", "bot", "effect", "last error"),
+        folds=("subscription", "name", "effect", "last error"),
     )
     if next_after is not None:
         options = options_text(tenant=tenant, state=state, subscription=sub_id, limit=limit, after=next_after)
