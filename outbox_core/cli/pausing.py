@@ -199,11 +199,10 @@ def scope_text(outbox: Outbox, scope: Scope) -> str:
 
 
 def _is_of_task(outbox: Outbox, scope: Scope) -> bool:
-    """A task is paused as a bot with its name. A name is a bot's only if a subscription runs it, and no task has it."""
+    """A task is paused as a bot with its name. A dotted name counts as a task's even before it is deployed."""
     if scope.kind is not PauseKind.BOT:
         return False
-    is_subscribed = scope.name in bots_in_use(outbox.store.database)
-    return not is_subscribed or "." in scope.name or scope.name in outbox.task_names()
+    return "." in scope.name or bool(outbox.tasks.get(scope.name)) or scope.name in outbox.task_names()
 
 
 def _confirm_if_unknown(outbox: Outbox, scope: Scope, *, yes: bool) -> None:
