@@ -20,6 +20,7 @@ from outbox_core.flower import (
     pages,
     schedule_pages,
     task_pages,
+    value_page,
     workflow_pages,
 )
 from outbox_core.flower.base import Background, StaticPage
@@ -29,6 +30,7 @@ _ROUTES = {
     "": task_pages.SummaryPage,
     "/tasks": task_pages.TasksPage,
     "/task": task_pages.TaskDetailPage,
+    "/value": value_page.ValuePage,
     "/members": workflow_pages.MembersPage,
     "/errors": task_pages.ErrorsPage,
     "/workflows": task_pages.WorkflowsPage,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -16,7 +17,7 @@ from outbox_core.engine.model.dead_letters import SettleReport, delivery_of, req
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
 from outbox_core.engine.workflows.steps import require_name
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.flower.display import short
 from outbox_core.flower.event_pages import event_filters, event_query
 from outbox_core.flower.forms import FormPage
@@ -33,12 +34,13 @@ from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
 from outbox_core.operations.tasks.workflow.calls import label_of
 from outbox_core.subscriptions.bots import registry
+from outbox_core.tasks.display import MAX_PAYLOAD_CHARS
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Container, Mapping
     from datetime import datetime
 
     from outbox_core.flower.jobs import ActionRun
@@ -46,8 +48,13 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.errors import ErrorGroups
 
 
-_MAX_ARGUMENT_CHARS = 200
 _SHOWN_CAUSES = 5
+_TYPED_FIELDS = frozenset(
+    {
+        "why", "value", *OVERRIDABLE, "duration", "shorten", "rate", "despite", "from_step", "from_start",
+        "accept_changes", "without_undo",
+    }
+)  # fmt: skip
 _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
 _TASKS_DONE = {
     "retry": "retried",
@@ -92,6 +99,9 @@ class ActionPage(FormPage):
 
     template = "action"
 
+    def _typed_fields(self) -> Container[str]:
+        return _TYPED_FIELDS - {"duration"} if self.given("do") == "pause" else _TYPED_FIELDS
+
     def _variables(self) -> dict[str, Any]:
         action = self._action()
         verb, scope = [*self.given("do").rsplit("-", 1), ""][:2]
@@ -101,7 +111,7 @@ class ActionPage(FormPage):
         detail = None
         if "id" in action.target and not delivery_of(action.target["id"]):
             detail = self.outbox.task(action.target["id"], action.target.get("tenant"))
-            arguments = short(detail.arguments, _MAX_ARGUMENT_CHARS)
+            arguments = short(detail.arguments, MAX_PAYLOAD_CHARS)
             about = {"call": f"{detail.task.name}({arguments})", "state": detail.task.state}
             if detail.task.held_at and detail.explanation.wait:
                 about |= {"open_wait": detail.explanation.wait.name, "held_at": detail.task.held_at}
@@ -111,7 +121,7 @@ class ActionPage(FormPage):
                 about["error"] = detail.task.error
         elif scope == "schedule":
             schedule = self.outbox.task_schedule(action.target["schedule"])
-            call = f"{schedule.task}({short(schedule.arguments, _MAX_ARGUMENT_CHARS)})"
+            call = f"{schedule.task}({schedule.arguments})"
             about = {"call": call, "when": schedule.when, "state": schedule.state}
         elif scope == "limit":
             about = self._about_limit()
@@ -127,7 +137,7 @@ class ActionPage(FormPage):
             "preview": preview,
             "errors": errors,
             "steps": self._restart_labels(detail) if detail and verb == "retry" else (),
-            "named": self._despite().get("despite", ()),
+            "left_alone": _by_reason(preview.failures) if preview else {},
             "rate": DEFAULT_RATE,
             "refresh": int(action.preview is not None and preview is None),
         }
@@ -197,6 +207,8 @@ class ActionPage(FormPage):
         else:
             raise InvalidInputError(f"kind: {target['kind']!r:.40} is not a kind of pause")
         duration = as_duration(target["duration"], "duration") if "duration" in target else None
+        if duration is not None and not duration:
+            raise InvalidInputError("duration: must be above zero; leave it empty to pause until you resume")
         longer = longer_pause(self.outbox, scope, duration)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
@@ -229,8 +241,13 @@ class ActionPage(FormPage):
             longer = longer_hold(self.outbox, target["name"], target, self.given("duration") or 0)
         change = partial(getattr(self.outbox, f"{verb}_limit"), **target, **options)
 
-        def run(_job: ActionRun, *, by: str, why: str) -> str:
-            return "Unchanged." if change(by=by, why=why) is False else _LIMIT_DONE[verb]
+        def run(job: ActionRun, *, by: str, why: str) -> str:
+            changed = change(by=by, why=why)
+            try:
+                self.outbox.limit(**target)
+            except (LimitNotFoundError, InvalidInputError):  # Only what has been removed may have named it.
+                job.back = self.link("limits")
+            return "Unchanged." if changed is False else _LIMIT_DONE[verb]
 
         title = f"{'Change' if verb == 'set' else verb.title()} the limit {target['name']}"
         return _Action(title, target, self.link("limit", **target), run, longer=longer)
@@ -297,7 +314,7 @@ class ActionPage(FormPage):
         options = {"rate": require_rate(self.number("rate", DEFAULT_RATE)), **self.filters("as_of")}
         if verb == "retry":
             options |= {"from_start": bool(self.given("from_start")), "from_step": self.given("from_step") or None}
-            options["accept_changes"] = bool(self.given("accept_changes"))
+            change = partial(change, accept_changes=bool(self.given("accept_changes")))
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)
@@ -346,15 +363,24 @@ class ActionPage(FormPage):
         task = self.outbox.task(self.given("id"), target.get("tenant")).task
         new_id = new_task_id(self.capp)
 
-        def run(_job: ActionRun, *, by: str, why: str) -> str:
+        def run(job: ActionRun, *, by: str, why: str) -> str:
             report = self.outbox.find_tasks(task.effect_id).change("again", by=by, why=why, new_id=new_id)
             if not (report.settled or report.taken):
                 raise InvalidInputError(
                     report.failures.get(task.effect_id, "only a task that has returned can run again")
                 )
+            job.back = self.task_url(new_id, task.tenant_id)
             return "The new call is stored."
 
-        return _Action("Run a task again", target, self.task_url(new_id, task.tenant_id), run)
+        return _Action("Run a task again", target, self.task_url(task.task_id, task.tenant_id), run)
+
+
+def _by_reason(failures: Mapping[str, str]) -> dict[str, list[str]]:
+    """Group the ids of what an action would leave alone. The form has its own advice about `despite`."""
+    grouped = defaultdict(list)
+    for key, reason in failures.items():
+        grouped[reason.partition("; if a retry is still safe")[0]].append(key)
+    return grouped
 
 
 def _preview(action: _Action) -> tuple[SettleReport | None, ErrorGroups | None]:

@@ -18,7 +18,7 @@ from ipaddress import ip_address
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode
 
 from flower.views import BaseHandler
 from tornado.web import HTTPError, RequestHandler, authenticated
@@ -38,7 +38,7 @@ from outbox_core.operations.health.doctor import uses_events
 from outbox_core.operations.health.store.write_probe import MongoWriteProbe
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.operations.health.write_refusals import WriteRefusal
     from outbox_core.operations.tasks.model import StoredTask
@@ -52,12 +52,13 @@ ROWS = 50
 _DETAILS = frozenset(
     {
         "task", "members", "effect", "event", "delivery", "schedule", "limit", "action", "backfill", "progress",
-        "subscription",
+        "subscription", "value",
     }
 )  # fmt: skip
 """The pages whose `tenant` is that of one item. They keep the tenant filter in the parameter `scope`."""
 
-_NOT_FILTERS = frozenset({"after", "after_schedule", "hours", "id", "looked", "scope", "shown"})
+_CURSORS = frozenset({"after", "after_schedule", "looked", "shown"})
+_NOT_FILTERS = _CURSORS | {"hours", "id", "scope"}
 
 _MENU_WAIT_S = 3
 _WAIT_S = 0.5
@@ -89,6 +90,15 @@ class _Count:
     scanned: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """A form that was refused. `url` shows it again, with its `error` and the values that were `typed` into it."""
+
+    url: str
+    error: str
+    typed: Mapping[str, list[str]]
+
+
 class Background:
     """The tab's threads, cached counts and recent jobs. They keep the database off Flower's event loop.
 
@@ -99,6 +109,8 @@ class Background:
         self.pages = ThreadPoolExecutor(8, "outbox-pages")
         self.probes = ThreadPoolExecutor(1, "outbox-probes")
         self.jobs = Jobs()
+        self.refusals: dict[str, Refusal] = {}
+        """The latest forms that were refused, by the parameter `refused` of their URLs."""
         self.menu = (False, False)
         """The last values of a page's `has_events` and `has_tenants`."""
         self._counting = ThreadPoolExecutor(8, "outbox-counts")
@@ -287,9 +299,9 @@ class Page(BaseHandler):
         """Render the page for an error."""
         text = str(error) or f"It did not respond within {_TIMEOUT_S} seconds."
         if isinstance(error, InvalidInputError):
-            self._render_error(HTTPStatus.BAD_REQUEST, "Invalid request", text)
+            self._render_error(HTTPStatus.BAD_REQUEST, "Invalid request", text, fields=self._parameters())
         elif isinstance(error, DefinitiveError) and type(error).__name__.endswith("NotFoundError"):
-            self._render_error(HTTPStatus.NOT_FOUND, "Not found", text)
+            self._render_error(HTTPStatus.NOT_FOUND, "Not found", text, fields=self._parameters())
         elif lacks_index(error):
             self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, "The schema is out of date", INDEX_PENDING, refresh=5)
         elif not isinstance(error, UnreachableError) and await self._database_answers():
@@ -319,9 +331,16 @@ class Page(BaseHandler):
         else:
             self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, "The query failed", str(error), refresh=5)
 
-    def _render_error(self, status: HTTPStatus, title: str, text: str, refresh: int = 0) -> None:
+    def _parameters(self) -> list[tuple[str, str]]:
+        """Return what a GET has asked for, so that the error's page can offer to correct it."""
+        query = self.request.query if self.request.method == "GET" else ""
+        return [(name, text) for name, text in parse_qsl(query, keep_blank_values=True) if name not in _CURSORS]
+
+    def _render_error(
+        self, status: HTTPStatus, title: str, text: str, refresh: int = 0, fields: Sequence[tuple[str, str]] = ()
+    ) -> None:
         self.set_status(status)
-        self.render("outbox_error.html", title=title, text=text, refresh=refresh)
+        self.render("outbox_error.html", title=title, text=text, refresh=refresh, fields=fields)
 
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the helpers of the tab's templates. A page reloads every `refresh` seconds, unless it sets that to 0."""
@@ -350,6 +369,10 @@ class Page(BaseHandler):
     def task_url(self, task_id: str, tenant_id: str) -> str:
         """Return the URL of a task's page."""
         return self.link("task", id=task_id, tenant=tenant_id)
+
+    def value_url(self, task_id: str, tenant_id: str, part: str, name: str = "") -> str:
+        """Return the URL of the page that shows one of a task's values in full."""
+        return self.link("value", id=task_id, tenant=tenant_id, part=part, name=name)
 
     def work_url(self, work: StoredTask) -> str:
         """Return the URL of the page of a task, a bot's run or a projection."""

@@ -7,6 +7,7 @@ import re
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from tornado.escape import xhtml_escape
 
@@ -21,7 +22,7 @@ from outbox_core.operations.explain.history import span
 from outbox_core.operations.explain.history import task_action as task_action  # noqa: PLC0414 - for the templates
 from outbox_core.operations.tasks.model import CHANGED, CONTINUED
 from outbox_core.operations.tasks.workflow.model import state_label as state_label  # noqa: PLC0414 - for the templates
-from outbox_core.tasks.display import MAX_PAYLOAD_CHARS
+from outbox_core.tasks.display import MAX_PAYLOAD_CHARS as MAX_PAYLOAD_CHARS  # noqa: PLC0414 - for the templates
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ OTHER_FAILURES = "event,delivery"
 """The kinds of dead letters that the page of errors by cause does not list."""
 
 _PRECISE_BELOW = 10
+_SIZE = re.compile(r"\([0-9,]+ bytes\)")
 _COLORS = {
     **dict.fromkeys(("active", "succeeded", "answered"), "success"),
     **dict.fromkeys(("overdue", "failing", "broken", "failed", "refused"), "danger"),
@@ -52,6 +54,21 @@ def short(value: object, limit: int = 160) -> str:
     return text if len(text) <= limit else text[: limit - 1] + "…"
 
 
+def openable(value: object, limit: int) -> str:
+    """Return the markup of a text. If it is long, its start opens to the whole."""
+    whole = as_text(encodable(str(value or "")).encode())
+    if not (start := short(value, limit)).endswith("…"):
+        return whole
+    fold_id = f"text-{crc32(whole.encode())}"
+    return f'<details id="{fold_id}" class="outbox-long"><summary>{as_text(start.encode())}</summary>{whole}</details>'
+
+
+def in_full(shown: str, url: str) -> str:
+    """Return a link to the whole of a value, if what is `shown` was cut or has a size in place of a part."""
+    is_cut = shown.endswith("…") or _SIZE.search(shown)
+    return f' <a class="outbox-in-full" href="{xhtml_escape(url)}">Show in full</a>' if is_cut else ""
+
+
 def has_secret(text: str) -> bool:
     """Return whether a part of the text is masked when it is shown."""
     return redact(text) != text
@@ -59,7 +76,7 @@ def has_secret(text: str) -> bool:
 
 def payload(value: object) -> str:
     """Return indented JSON without secrets."""
-    return short(json.dumps(redact_value(value), indent=2, ensure_ascii=False, default=str), MAX_PAYLOAD_CHARS)
+    return encodable(json.dumps(redact_value(value), indent=2, ensure_ascii=False, default=str))
 
 
 def time(value: object) -> str:
@@ -147,4 +164,4 @@ def state_text(state: object) -> str:
 def terms(subscription: Subscription) -> str:
     """Summarize which events a subscription matches."""
     given = {**asdict(subscription.match), "repo": [subscription.repo] * bool(subscription.repo)}
-    return short("; ".join(f"{name}: {', '.join(values)}" for name, values in given.items() if values) or "all events")
+    return "; ".join(f"{name}: {', '.join(values)}" for name, values in given.items() if values) or "all events"

@@ -10,16 +10,20 @@ from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
+
+from tornado.escape import parse_qs_bytes, xhtml_escape
+from tornado.web import RequestHandler
 
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import DefinitiveError, InvalidInputError, TransientError
-from outbox_core.flower.base import Page
+from outbox_core.flower.base import Page, Refusal
 from outbox_core.flower.jobs import ActionRun
 from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
     from datetime import datetime
 
     from outbox_core.engine.model.operator_request import OperatorRequest
@@ -35,11 +39,44 @@ _LATE_WRITE_S = 2
 _RENEWED_FIELDS = frozenset({"_xsrf", "as_of", "since", "until", "total"})
 """These change when the browser loads the same form again."""
 
+_SUBMISSION_FIELDS = frozenset({"_xsrf", "as_of", "form_id", "total"})
+"""These are not in the URL of a form."""
+
+_MAX_REFUSALS = 100
+
 _REPEATED = "This form had already been submitted, so nothing was repeated."
+
+
+class _RefusedError(InvalidInputError):
+    """An action has refused its values before changing anything. Its form is then shown again."""
+
+    def __init__(self, refusal: Refusal) -> None:
+        super().__init__(refusal.error)
+        self.refusal = refusal
 
 
 class FormPage(Page):
     """A page whose form includes `outbox_form.html`. A subclass implements `_prepare`."""
+
+    refusal: Refusal | None = None
+    """Why the form is shown again, and what had been typed into it."""
+
+    def _typed_fields(self) -> Container[str]:
+        """Return the names of the fields that the operator fills in. The others come from the form's URL."""
+        return {"why"}
+
+    def typed(self, name: str) -> list[str]:
+        """Return the values of a field in the submission that was refused, or else in the URL."""
+        return self.refusal.typed.get(name, []) if self.refusal else RequestHandler.get_arguments(self, name)
+
+    def typed_text(self, name: str) -> str:
+        """Return the markup of a field's value. It is not redacted, because the form sends it again."""
+        return xhtml_escape("".join(self.typed(name)[-1:]))
+
+    async def get(self) -> None:
+        """Render the form."""
+        self.refusal = self.background.refusals.get(self.given("refused"))
+        await super().get()
 
     def _prepare(self, job: ActionRun) -> Callable[..., str]:
         """Check the form and describe the job. Return the action, which takes `by` and `why` and returns a summary."""
@@ -50,25 +87,55 @@ class FormPage(Page):
         try:
             request = operator_request(self.operator, self.given("why"), self._submission_id())
             new = ActionRun("Your action", self.link(), self.number("total", 0))
-            job = self.background.jobs.start(request.operation, new, partial(self._perform, new, request))
+            job = self.background.jobs.start(request.operation, new, partial(self._attempt, new, request))
         except InvalidInputError as error:
-            await self.render_failure(error)
+            await self._render_again(self._refuse(error))
             return
         while not (job.result.done() or self.is_overdue or (job.phase != "checking" and job.age_s > _QUICK_S)):  # noqa: ASYNC110 - a thread ends it
             await asyncio.sleep(_POLL_S)
-        refusal = job.result.exception() if job.result.done() and job.phase == "checking" else None
-        if isinstance(refusal, DefinitiveError):
-            await self.render_failure(refusal)
+        failure = job.result.exception() if job.result.done() else None
+        if isinstance(failure, _RefusedError):
+            await self._render_again(failure.refusal)
+        elif isinstance(failure, DefinitiveError) and job.phase == "checking":
+            await self.render_failure(failure)
         else:
             is_repeated = job is not new and new.began - job.began > _DOUBLE_CLICK_S
             url = self.link("progress", job=request.operation, repeated=is_repeated and "yes")
             self.redirect(url, status=HTTPStatus.SEE_OTHER)
+
+    def _refuse(self, error: InvalidInputError) -> Refusal:
+        """Keep what was typed. It stays out of the URL, because URLs end up in logs."""
+        names, key = self._typed_fields(), secrets.token_hex(16)
+        given = {name: RequestHandler.get_arguments(self, name, strip=False) for name in self.request.arguments}
+        query = {name: values for name, values in given.items() if name not in names and name not in _SUBMISSION_FIELDS}
+        url = f"{self.link(self.template, scope='')}?{urlencode({**query, 'refused': key}, doseq=True)}"
+        refusals = self.background.refusals
+        refusals[key] = Refusal(url, str(error), {name: values for name, values in given.items() if name in names})
+        for old in list(refusals)[:-_MAX_REFUSALS]:
+            refusals.pop(old, None)
+        return refusals[key]
+
+    async def _render_again(self, refusal: Refusal) -> None:
+        """Answer a submission as a GET of the refused form would be answered, but with the status 400."""
+        self.request.query = refusal.url.partition("?")[2]
+        self.request.arguments = parse_qs_bytes(self.request.query, keep_blank_values=True)
+        self.refusal = refusal
+        self.set_status(HTTPStatus.BAD_REQUEST)
+        await super().get()
 
     def _submission_id(self) -> str:
         """It covers the fields, because a form that was corrected and sent again asks for another action."""
         fields = sorted(item for item in self.request.arguments.items() if item[0] not in _RENEWED_FIELDS)
         form_id = self.given("form_id") or secrets.token_hex(16)
         return sha256(ascii([form_id, self.operator, fields]).encode()).hexdigest()[:32]
+
+    def _attempt(self, job: ActionRun, request: OperatorRequest) -> str:
+        try:
+            return self._perform(job, request)
+        except InvalidInputError as error:
+            if job.report.seen:
+                raise
+            raise _RefusedError(self._refuse(error)) from error
 
     def _perform(self, job: ActionRun, request: OperatorRequest) -> str:
         outbox = self.outbox
@@ -119,7 +186,12 @@ class ProgressPage(Page):
     async def get(self) -> None:
         """Render the page without the database, which may be what the job waits for."""
         self.has_events, self.has_tenants = self.background.menu
-        self.render("outbox_progress.html", **self._variables())
+        job = self.background.jobs.get(self.given("job"))
+        failure = job.result.exception() if job and job.result.done() else None
+        if isinstance(failure, _RefusedError):
+            self.redirect(failure.refusal.url)
+        else:
+            self.render("outbox_progress.html", **self._variables())
 
     def _variables(self) -> dict[str, Any]:
         job = self.background.jobs.get(self.given("job"))

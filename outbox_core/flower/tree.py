@@ -48,6 +48,8 @@ class Row:
     step: Step | None = None
     action: OperatorAction | None = None
     count: int = 0
+    task_id: str = ""
+    """The task that a step belongs to."""
     is_explained: bool = False
     """Whether a step below a task shows its error or its wait."""
     fold_id: str = ""
@@ -216,20 +218,21 @@ class Tree:
 
     def _part_rows(self, task: Node, part: Step | Turn, calls: Mapping[str, Node], depth: int) -> list[Row]:
         if not isinstance(part, Turn):
-            return self._step_rows(part, calls, depth)
+            return self._step_rows(task, part, calls, depth)
         is_open = not part.is_settled or self._leads_to_asked(part, calls)
-        steps = [row for step in part.steps for row in self._step_rows(step, calls, depth + 1)]
+        steps = [row for step in part.steps for row in self._step_rows(task, step, calls, depth + 1)]
         rows = [Row(kind="turn", depth=depth, step=part.summary, is_open=is_open), *steps]
         if any(row.fold_id for row in steps):  # It has the turns of the page's own task, and folds cannot be nested.
             return rows
         fold_id = f"turn-{crc32(repr((task.id, part.steps[0].label)).encode())}"
         return [replace(row, fold_id=fold_id) for row in rows]
 
-    def _step_rows(self, step: Step, calls: Mapping[str, Node], depth: int) -> list[Row]:
+    def _step_rows(self, task: Node, step: Step, calls: Mapping[str, Node], depth: int) -> list[Row]:
         call = calls.get(step.label)
         members = self._member_rows(call, depth + 1) if call else []
         links = self._rows_of(self._links[call.id], depth + 1) if call else []
-        return [Row(kind="step", depth=depth, step=step, node=call, count=len(members)), *members, *links]
+        own = Row(kind="step", depth=depth, step=step, node=call, count=len(members), task_id=task.id)
+        return [own, *members, *links]
 
     def _called_rows(self, nodes: Sequence[Node], depth: int) -> Iterator[tuple[datetime, list[Row]]]:
         """Yield the rows of each node with the time of its call. A chain's later steps keep that of its first."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from outbox_core.boards.store.observed import ObservedCards
 from outbox_core.common.ids import TASKS, require_id
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.pages import pages_of
+from outbox_core.common.scanning import note_scanned
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.engine.model.dead_letters import (
     DeadFilter,
@@ -34,12 +34,14 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNot
 from outbox_core.observers.consumers import LetterState, letter_of_delivery
 from outbox_core.observers.observers import forbid_in_observer
 from outbox_core.observers.store.protocols import LifecycleDatabase, MongoLifecycle
-from outbox_core.operations.despite import RetryReview, survey, with_despite
+from outbox_core.operations.despite import with_despite
 from outbox_core.operations.failed_signals import with_signals_in_order
 from outbox_core.operations.masking import for_display
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
+from outbox_core.operations.retrying import survey
 from outbox_core.operations.tasks.changes import TaskAction
-from outbox_core.operations.tasks.reading import SEARCHED_ROWS, TaskReader
+from outbox_core.operations.tasks.lookup import rows_by_id
+from outbox_core.operations.tasks.reading import TaskReader
 from outbox_core.operations.tasks.undos import preview_undos
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.dead_letters import DeadLetter, LetterGroup, LetterPosition
     from outbox_core.engine.model.operator_request import OperatorRequest
+    from outbox_core.engine.store.store import Store
     from outbox_core.observers.consumers import DeliveryLetter
     from outbox_core.observers.store.protocols import LifecycleStore
     from outbox_core.subscriptions.runtime import Runtime
@@ -197,9 +200,9 @@ class DeadLetters:
         """
         request = replace(with_despite(self._request(by, why), despite), from_start=from_start)
         if dry_run:
-            return self._dry_run(by, why, rate) + survey(self._reviews(request), request)
+            return self._dry_run(by, why, rate) + self._survey(request)
         if request.despite:
-            survey(self._reviews(request), request)
+            self._survey(request)
         return self._settle(Settling.REPLAY, request, rate, progress, stopping)
 
     def discard(
@@ -258,21 +261,29 @@ class DeadLetters:
         counted = DeadLetters(self._store, self._runtime, self._tenant, bounded).count()
         return SettleReport(settled=sum(sum(groups.values()) for groups in counted.values()), until=bounded.until)
 
-    def _reviews(self, request: OperatorRequest) -> Iterator[RetryReview]:
-        """Review the replay of each matching task that has steps."""
-        if scan := self._scan_of_workflows():
-            reader = self._task_reader()
-            for row in chain.from_iterable(reader.pages(scan, SEARCHED_ROWS)):
-                yield RetryReview(reader.store.tenant(row.tenant_id), row, request.despite)
+    def _survey(self, request: OperatorRequest) -> SettleReport:
+        """Review the replay of the matching effects. Events and deliveries have no review."""
+        store = _store_of_effects(self._store)
+        if store is None:
+            return SettleReport()
+        return survey(store, self._failed_effects(store), request, by_filter=True)
+
+    def _failed_effects(self, store: Store) -> Iterator[Sequence[StoredEffect]]:
+        if not self._filter.asks_for(LetterKind.EFFECT):
+            return
+        criteria = replace(self._bounded(), kinds=frozenset({LetterKind.EFFECT}))
+        for tenant in self._tenants(""):
+            for letters in _pages(self._store.tenant(tenant), self._runtime, criteria, _LETTER_PAGE):
+                note_scanned(len(letters), "tasks", letters[-1].parked_at)
+                yield rows_by_id(store, [letter.letter_id for letter in letters])
 
     def _task_reader(self) -> TaskReader:
-        cards = cast("ObservedCards", self._store.effects if isinstance(self._store, BothDatabases) else self._store)
-        return TaskReader(cards.store, self._runtime, None, ())
+        return TaskReader(cast("Store", _store_of_effects(self._store)), self._runtime, None, ())
 
     def _scan_of_workflows(self) -> TaskScan | None:
         """Return the scan for the matching tasks that have steps or undos, or None if no task can match."""
         criteria = self._bounded()
-        has_effects = isinstance(self._store, ObservedCards | BothDatabases)
+        has_effects = _store_of_effects(self._store) is not None
         if not has_effects or not criteria.asks_for(LetterKind.EFFECT) or criteria.sub_id not in {"", TASKS}:
             return None
         return TaskScan(
@@ -308,6 +319,11 @@ class DeadLetters:
         while page := self._store.maintenance.dead_tenants(after, _TENANT_PAGE):
             yield from page
             after = page[-1]
+
+
+def _store_of_effects(source: LetterSource) -> Store | None:
+    cards = source.effects if isinstance(source, BothDatabases) else source
+    return cards.store if isinstance(cards, ObservedCards) else None
 
 
 def stopped_by(stopping: Callable[[], bool] | None, runtime: Runtime) -> Runtime:
@@ -412,7 +428,10 @@ def settle_letters(
     found = list({letter_id: whole_letter(store, letter_id) for letter_id in letter_ids}.values())
     letters = {whole.letter.letter_id: whole.letter for whole in found}.values()
     if dry_run or request.despite:
-        refused = survey(_reviews_of(store, found, request), request)
+        # The effects are read again, because `WholeLetter.row` is masked for display.
+        ids = [whole.letter.letter_id for whole in found if whole.dead and whole.letter.kind is LetterKind.EFFECT]
+        effects = _store_of_effects(store)
+        refused = survey(effects, [rows_by_id(effects, ids)], request, by_filter=False) if effects else SettleReport()
         if dry_run:
             dead = sum(whole.dead for whole in found)
             return SettleReport(settled=dead, taken=len(found) - dead) + refused
@@ -423,14 +442,6 @@ def settle_letters(
         if not report.ended:
             break
     return report
-
-
-def _reviews_of(source: LetterSource, found: Iterable[WholeLetter], request: OperatorRequest) -> Iterator[RetryReview]:
-    """The tasks are read again, because `WholeLetter.row` is masked for display."""
-    for letter in (whole.letter for whole in found if whole.dead and whole.letter.sub_id == TASKS):
-        store = cast("MongoLifecycle", source.tenant(letter.tenant_id)).tenant
-        for task in store.part(MongoAdministeredEffects).stored([letter.letter_id]).values():
-            yield RetryReview(store, task, request.despite)
 
 
 def whole_letter(source: LetterSource, letter_id: str) -> WholeLetter:

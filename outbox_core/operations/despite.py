@@ -85,7 +85,13 @@ class RetryReview:
             f"that this is safe, add {despite_flags(found.steps)}"
             for found in self._open
         )
-        return SettleReport(warnings=tuple(dict.fromkeys(warnings)))
+        undone = (
+            f"a call of {self._task.name} has called {one.name}, which was undone and cannot run again, so a plain "
+            "retry fails again; retry it from the step that has made that call"
+            for one in self._tasks[1:]
+            if one.undone_by
+        )
+        return SettleReport(warnings=tuple(dict.fromkeys((*warnings, *undone))))
 
     def _subject(self, task: StoredEffect) -> str:
         return "it" if task.effect_id == self._task.effect_id else f"its called task {task.name} ({task.task_id})"
@@ -116,21 +122,3 @@ def with_despite(request: OperatorRequest, despite: object) -> OperatorRequest:
         raise InvalidInputError(f"despite: {despite!r:.60} must be a list of step names")
     shown = (_as_shown(require_name(name, "despite")) for name in names)
     return replace(request, despite=tuple(dict.fromkeys(shown)))
-
-
-def survey(reviews: Iterable[RetryReview], request: OperatorRequest) -> SettleReport:
-    """Return the refusals and warnings of a retry, before it changes anything.
-
-    Its `settled` is negative, so that adding it to a count of the selected tasks takes the refused ones out.
-    Raises InvalidInputError if the request names a step that none of the tasks has finished.
-    """
-    report = SettleReport()
-    unknown = set(request.despite)
-    for review in reviews:
-        unknown -= review.names
-        if not request.from_start:
-            report += review.report()
-    if unknown:
-        needed = f"; the retry needs {despite_flags(report.needs_despite[:_LISTED])}" if report.needs_despite else ""
-        raise InvalidInputError(f"despite: no selected failed task has finished a step {min(unknown)!r}{needed}")
-    return replace(report, settled=-report.failed)

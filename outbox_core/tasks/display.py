@@ -90,11 +90,17 @@ def hidden_in_step(name: object, stored: object) -> list[str]:
 
 
 def read_error(stored: object, hidden: Iterable[str]) -> tuple[str, str]:
-    """Return the class name of a step's stored failure, and its message without secrets."""
+    """Return the class name of a step's stored failure, and a line of its message without secrets."""
+    error_class, message = whole_error(stored, hidden)
+    return one_line(error_class), one_line(message)
+
+
+def whole_error(stored: object, hidden: Iterable[str]) -> tuple[str, str]:
+    """Like `read_error`, with the whole message."""
     try:
         error = json.loads(str(stored))
         message = ", ".join(str(redact_value(one)) for one in error["args"])
-        return one_line(error["classes"][0].rpartition(".")[2]), one_line(without_values(message, hidden))
+        return error["classes"][0].rpartition(".")[2], without_values(message, hidden)
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
         return "(unreadable)", ""
 

@@ -5,6 +5,9 @@ document.addEventListener("submit", ({ target: { form_id: field } }) => {
   field.value = history.state?.formId ?? field.value;
   history.replaceState({ formId: field.value }, "");
 });
+// A refused form is the answer to a POST, which a reload would send again.
+const refusal = document.getElementById("outbox-refusal");
+if (refusal) history.replaceState(null, "", refusal.dataset.url);
 document.addEventListener("change", ({ target }) => {
   if (target.id !== "outbox-select") return;
   for (const box of target.form.querySelectorAll("[type=checkbox]")) box.checked = target.checked;

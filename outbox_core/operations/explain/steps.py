@@ -70,7 +70,7 @@ def describe_steps(
         later_chars -= len(step.value)
         is_sized = later_chars > _REDACTED_CHARS and len(step.value) > _SHORT_CHARS
         name = asked.get(step.reply_to, step.name)  # The reply to a signal such as "get token" is a secret too.
-        value = f"({len(step.value):,} bytes)" if is_sized else _step_value(step, name, signals, secrets)
+        value = f"({len(step.value):,} bytes)" if is_sized else one_line(step_value(step, name, signals, secrets))
         at = step.at
         if step.kind == StepKind.SLEEP:
             at = step.until
@@ -125,7 +125,7 @@ def describe_signals(task: StoredEffect, waiting: Sequence[Signal] = ()) -> tupl
         SignalSummary(
             signal_id=one_line(signal.signal_id),
             name=one_line(signal.name),
-            value="" if hidden else _json_value(signal.value, signal.name, ()),
+            value="" if hidden else one_line(signal_value(signal.value, signal.name, ())),
         )
         for signal in (*unread, *waiting)
     )
@@ -133,6 +133,13 @@ def describe_signals(task: StoredEffect, waiting: Sequence[Signal] = ()) -> tupl
 
 def unread_signals(store: Tenant, task: StoredEffect) -> tuple[tuple[SignalSummary, ...], int]:
     """Return the oldest of a task's unread signals, and the number of all, including those in its lines."""
+    waiting, others = waiting_signals(store, task)
+    shown = describe_signals(task, waiting)
+    return shown, len(shown) + others
+
+
+def waiting_signals(store: Tenant, task: StoredEffect) -> tuple[list[Signal], int]:
+    """Return the oldest signals in a task's lines, and the number of the others."""
     lines = [line_of_task(task.task_id)] if task.is_task and not task.is_erased else []
     if lines and task.unique_key:
         entity = store.effects.entity(task.unique_key)
@@ -145,8 +152,7 @@ def unread_signals(store: Tenant, task: StoredEffect) -> tuple[tuple[SignalSumma
         waiting += [one.signal for one in first]
         if has_more:
             others += max(store.effects.count_waiting(line, with_size=False).signals - len(first), 0)
-    shown = describe_signals(task, waiting)
-    return shown, len(shown) + others
+    return waiting, others
 
 
 def describe_questions(task: StoredEffect, earlier: EarlierSteps = NONE_EARLIER) -> tuple[QuestionSummary, ...]:
@@ -167,9 +173,9 @@ def describe_questions(task: StoredEffect, earlier: EarlierSteps = NONE_EARLIER)
         question = QuestionSummary(
             signal_id=one_line(signal.signal_id),
             name=one_line(signal.name),
-            value="" if hidden else _json_value(signal.value, signal.name, secrets),
+            value="" if hidden else one_line(signal_value(signal.value, signal.name, secrets)),
             state=(_note(reply, signals) or "answered") if reply else "read" if position in taken else "unread",
-            reply=_step_value(reply, signal.name, signals, secrets) if reply and not hidden else "",
+            reply=one_line(step_value(reply, signal.name, signals, secrets)) if reply and not hidden else "",
         )
         questions.append(question)
     return tuple(questions)
@@ -256,10 +262,11 @@ def describe_patches(task: StoredEffect) -> dict[str, bool]:
     return {one_line(name): is_new for name, is_new in sorted(task.patches.items())}
 
 
-def _step_value(step: StepEntry, name: str, signals: Mapping[str, SignalEntry], secrets: Sequence[str]) -> str:
+def step_value(step: StepEntry, name: str, signals: Mapping[str, SignalEntry], secrets: Sequence[str]) -> str:
+    """Return a step's whole result without secrets. `name` is the step's, or that of the signal which it answers."""
     if step.signal_position is not None:
         signal = signals.get(step.signal_position)
-        return _json_value(signal.value, signal.name, secrets) if signal else ""
+        return signal_value(signal.value, signal.name, secrets) if signal else ""
     values = read_message(step.value).get("args")
     if step.kind == StepKind.RECEIVE or not (isinstance(values, list) and values):
         return ""
@@ -277,7 +284,8 @@ def _note(step: StepEntry, signals: Mapping[str, SignalEntry]) -> str:
     return "started" if step.kind == StepKind.START and step.value else ""
 
 
-def _json_value(text: str, name: str, secrets: Sequence[str]) -> str:
+def signal_value(text: str, name: str, secrets: Sequence[str]) -> str:
+    """Return a signal's whole value without secrets."""
     try:
         return _value_text(json.loads(text), name, secrets)
     except (ValueError, RecursionError):
@@ -286,4 +294,4 @@ def _json_value(text: str, name: str, secrets: Sequence[str]) -> str:
 
 def _value_text(value: object, name: object, secrets: Sequence[str] = ()) -> str:
     """The name counts as the value's key, so the result of a step such as "fetch token" is hidden."""
-    return one_line(without_values(json.dumps(redact_value(value, name), ensure_ascii=False), secrets))
+    return without_values(json.dumps(redact_value(value, name), ensure_ascii=False), secrets)

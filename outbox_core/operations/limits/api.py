@@ -140,7 +140,7 @@ def release_and_describe(
     changed = outbox.release_limit(name, **part, by=by, why=why)
     try:
         after = outbox.limit(name, **part)
-    except LimitNotFoundError:  # A webhook's endpoint is listed only while it is held.
+    except LimitNotFoundError:  # Only its hold has named a limit that the code no longer has.
         after = replace(before, setting=replace(before.setting, held_until=None, held_by="", next_start_at=None))
     return changed, after
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -29,6 +30,7 @@ MAX_HELD = 10_000
 
 _CHECKED_OVERRIDES = 25_000
 _LONG_DEBT_S = 60
+_ENDPOINT_NAME = re.compile(f"{ENDPOINT}[0-9a-f]{{16}}")
 OF_TASK = "task:"
 """Before a name, this selects the limit of that task or bot, even if a `Limit` has the same name."""
 
@@ -275,6 +277,8 @@ class KnownLimits:
             return former
         if bot_id in self._tasks and not is_built_in(bot_id):
             return Quota(bot_id)
+        if _ENDPOINT_NAME.fullmatch(name):  # Nothing is stored about an endpoint while it is not held.
+            return Quota(name)
         near = similar_names(bot_id, {*self._tasks, *self._by_task, *(one.name for one in self._by_key.values())})
         advice = f"did you mean {' or '.join(near)}?" if near else "`outbox limits` lists the known limits"
         raise LimitNotFoundError(f"no limit or durable task named {name!r:.200} is known; {advice}")

@@ -101,7 +101,7 @@ def task_detail(
         reasons=explanation.reasons,
         arguments=arguments,
         indented_arguments=indented,
-        result=_printable(_result_text(effect, earlier.secrets)) if task.state is TaskState.SUCCEEDED else "",
+        result=_printable(result_text(effect, earlier.secrets)) if task.state is TaskState.SUCCEEDED else "",
         traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
         log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),
         explanation=explanation,
@@ -122,7 +122,8 @@ def argument_texts(effect: StoredEffect) -> tuple[str, str]:
     return arguments, indented if len(indented) <= MAX_PAYLOAD_CHARS else ""
 
 
-def _result_text(effect: StoredEffect, secrets: Sequence[str]) -> str:
+def result_text(effect: StoredEffect, secrets: Sequence[str]) -> str:
+    """Return the result that a task has stored, without its own secrets and these."""
     stored = effect.result
     if not stored:
         return ""

@@ -89,7 +89,12 @@ def _of_replacement(store: Store, task: StoredEffect) -> TaskState:
 
 
 def progress_of(store: Store, effects: Sequence[StoredEffect]) -> dict[str, str]:
-    """Return a line for each task that has one, by effect id, with at most one read.
+    """Return `whole_progress`, with each text cut to a line."""
+    return {effect_id: one_line(text) for effect_id, text in whole_progress(store, effects).items()}
+
+
+def whole_progress(store: Store, effects: Sequence[StoredEffect]) -> dict[str, str]:
+    """Return the progress of each task that has any, by effect id, with at most one read.
 
     It is what the task last passed to `set_progress`. For a running task without that, it is what this run last passed
     to `update_state` with the result backend "outbox", or else the last finished step.
@@ -105,7 +110,7 @@ def progress_of(store: Store, effects: Sequence[StoredEffect]) -> dict[str, str]
 def _own(effect: StoredEffect, secrets: Sequence[str]) -> str:
     value = effect.progress
     text = value if isinstance(value, str) else _as_text(redact_value(value))
-    return one_line(redact_text(text, secrets))
+    return redact_text(text, secrets)
 
 
 def _as_text(value: object) -> str:
@@ -128,8 +133,8 @@ def _reported(effect: StoredEffect, value: StoredValue | None) -> str:
     if state == "STARTED" and isinstance(info, dict) and info.keys() == {"pid", "hostname"}:  # `task_track_started`
         return ""
     if info is None or hides_arguments(effect):
-        return one_line(state)
-    return one_line(without_values(f"{state} {_as_text(info)}", hidden_in_message(effect.message)))
+        return state
+    return without_values(f"{state} {_as_text(info)}", hidden_in_message(effect.message))
 
 
 def _last_step(effect: StoredEffect) -> str:

@@ -1,0 +1,156 @@
+"""A retry refuses the work that would not run, and its dry run says so first."""
+
+import pytest
+
+from outbox_core import DefinitiveError, Match
+from outbox_core.subscriptions.bots import Bot
+from outbox_core.testing import OutboxTest
+from tests.workflows.releases import OPERATOR, Service
+
+pytestmark = [pytest.mark.promise("O01"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
+
+CHANGES = {
+    "is disabled": lambda outbox: outbox.disable_subscription("acme", "orders"),
+    "was removed": lambda outbox: outbox.unsubscribe("acme", "orders"),
+    "no longer matches": lambda outbox: outbox.update_subscription("acme", "orders", types=["refunded"]),
+}
+RETRIES = {
+    "tasks by filter": lambda outbox, _id, **options: outbox.find_tasks(kind="all").change("retry", **options),
+    "tasks by id": lambda outbox, one, **options: outbox.find_tasks(one).change("retry", **options),
+    "letters by filter": lambda outbox, _id, **options: outbox.dead_letters().replay(**options),
+    "letters by id": lambda outbox, one, **options: outbox.replay_letters(one, **options),
+}
+
+
+class Subscriber:
+    """Fails at its first attempt."""
+
+    def __init__(self):
+        self.attempts = 0
+
+    def __call__(self, *_args, **_kwargs):
+        self.attempts += 1
+        if self.attempts == 1:
+            raise DefinitiveError("the endpoint answered 400")
+
+
+@pytest.fixture
+def subscriber():
+    return Subscriber()
+
+
+@pytest.fixture
+def kit(app, subscriber):
+    with OutboxTest(app=app, bots={"bot": Bot(bot_id="bot", function=subscriber)}) as test:
+        app.task(name="task")(lambda event: subscriber(event))  # noqa: PLW0108 - a task needs a function
+        yield test
+
+
+def fail(kit, target=None):
+    """Return the id of a subscriber's failure."""
+    if target:
+        kit.outbox.subscribe("acme", "orders", target, types=["paid"], args_var="event")
+    kit.outbox.publish("paid", {}, tenant="acme")
+    kit.drain_and_run_all()
+    (letter,) = kit.outbox.dead_letters()
+    return letter.letter_id
+
+
+@pytest.mark.parametrize(
+    ("target", "change"), [*(("bot", one) for one in CHANGES), ("task", "is disabled"), ("task", "was removed")]
+)
+def test_every_retry_refuses_what_a_worker_would_drop(kit, subscriber, target, change):
+    failure = fail(kit, target)
+    CHANGES[change](kit.outbox)
+    for retry in RETRIES.values():
+        for dry_run in (True, False):
+            report = retry(kit.outbox, failure, **OPERATOR, dry_run=dry_run)
+            assert (report.settled, report.failed) == (0, 1)
+            assert f"its subscription 'orders' {change}" in report.failures[failure]
+    kit.drain_and_run_all()
+    assert ([one.letter_id for one in kit.outbox.dead_letters()], subscriber.attempts) == ([failure], 1)
+
+
+@pytest.mark.parametrize("target", ["bot", "task"])
+def test_it_runs_once_the_subscription_is_enabled_again(kit, subscriber, target):
+    failure = fail(kit, target)
+    kit.outbox.disable_subscription("acme", "orders")
+    kit.run_for("1m")
+    kit.outbox.enable_subscription("acme", "orders")
+    assert kit.outbox.replay_letters(failure, **OPERATOR).settled == 1
+    kit.drain_and_run_all()
+    assert subscriber.attempts == 2
+
+
+def test_a_stored_call_runs_although_its_subscription_no_longer_matches(kit, subscriber):
+    failure = fail(kit, "task")
+    CHANGES["no longer matches"](kit.outbox)
+    assert kit.outbox.replay_letters(failure, **OPERATOR).settled == 1
+    kit.drain_and_run_all()
+    assert subscriber.attempts == 2
+
+
+def test_the_call_of_a_declared_subscription_is_retried(app, kit, subscriber):
+    app.task(name="declared", on=Match(types=["paid"]))(lambda event: subscriber(event))  # noqa: PLW0108 - as above
+    kit.outbox.declare_subscriptions()
+    assert kit.outbox.replay_letters(fail(kit), **OPERATOR).settled == 1
+
+
+def test_a_workflow_that_has_begun_is_finished_unless_the_retry_forgets_its_steps(app, kit, subscriber):
+    @app.task(name="flow", bind=True)
+    def flow(self, **_):
+        self.step.run("first", int)
+        self.step.run("second", subscriber)
+
+    query = kit.outbox.find_tasks(fail(kit, "flow"))
+    kit.outbox.disable_subscription("acme", "orders")
+    for options in ({"from_start": True}, {"from_step": "first"}):
+        assert [query.change("retry", **OPERATOR, **options, dry_run=one).failed for one in (True, False)] == [1, 1]
+    assert query.change("retry", **OPERATOR).settled == 1
+    kit.drain_and_run_all()
+    assert subscriber.attempts == 2
+
+
+def test_a_workflow_whose_first_step_has_failed_is_refused(app, kit, subscriber):
+    app.task(name="flow", bind=True)(lambda self, **_: self.step.run("first", subscriber))
+    failure = fail(kit, "flow")
+    kit.outbox.disable_subscription("acme", "orders")
+    assert kit.outbox.replay_letters(failure, **OPERATOR).failed == 1
+
+
+def release_undone(service):
+    undo = service.flows._task("unbook", lambda _task: None)
+
+    def code(step):
+        step.add_undo("book", undo.si(), on_failure=True)
+        step.run("book", int)
+        raise KeyError
+
+    service.release(code)
+
+
+@pytest.mark.parametrize("flows", ["memory"], indirect=True)
+def test_a_count_leaves_out_an_undone_workflow(flows, cli):
+    service = Service(flows)
+    service.start(lambda _: 1 / 0, "plain")
+    release_undone(service)
+    service.task.apply_async(task_id="undone")
+    flows.work()
+    for line, count in {"tasks retry --name=process": "1 task", "dead replay --bot=process": "1 dead letter"}.items():
+        output = " ".join(cli(*line.split(), "--dry-run", code=1).split())
+        assert f"{count} would be" in output
+        assert "it was undone, so it cannot run again" in output
+
+
+@pytest.mark.parametrize("flows", ["memory"], indirect=True)
+def test_a_count_warns_that_a_caller_of_an_undone_workflow_fails_again(flows):
+    service = Service(flows)
+    release_undone(service)
+    flows._task("caller", lambda task: task.step.call("order", service.task.s())).apply_async(task_id="caller")
+    flows.work()
+    query = service.outbox.find_tasks("caller")
+    (warning,) = query.change("retry", **OPERATOR, dry_run=True).warnings
+    assert "has called process, which was undone" in warning
+    query.change("retry", **OPERATOR)
+    flows.work()
+    assert "was undone" in service.outbox.task("caller").task.error
