@@ -14,7 +14,7 @@ from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
@@ -40,6 +40,7 @@ class RetryReview:
         self, store: Tenant, task: StoredEffect, despite: Sequence[str] = (), forgotten: Sequence[int] = ()
     ) -> None:
         """`forgotten` has the positions of the steps that a retry from a step runs again."""
+        self._store = store
         self._task = task
         # A retry from a step cancels the failed calls.
         tasks = [task] if forgotten else [task, *failed_calls(store, task)]
@@ -85,13 +86,20 @@ class RetryReview:
             f"that this is safe, add {despite_flags(found.steps)}"
             for found in self._open
         )
-        undone = (
-            f"a call of {self._task.name} has called {one.name}, which was undone and cannot run again, so a plain "
-            "retry fails again; retry it from the step that has made that call"
-            for one in self._tasks[1:]
-            if one.undone_by
-        )
-        return SettleReport(warnings=tuple(dict.fromkeys((*warnings, *undone))))
+        return SettleReport(warnings=tuple(dict.fromkeys((*warnings, *self._partly_undone()))))
+
+    def _partly_undone(self) -> Iterator[str]:
+        """Warn of each failed call of which only some tasks were undone. If all were, a retry makes a new call."""
+        undone = {one.task_id for one in self._tasks[1:] if one.undone_by}
+        for caller in self._tasks if undone else ():
+            for call in () if caller.undone_by else caller.still_set_aside:
+                if undone.isdisjoint(call.children):
+                    continue
+                if not all(one.undone_by for one in self._store.effects.relatives(call.children)):
+                    yield (
+                        f"in step {call.name!r}, a call of {caller.name} has called a task that was undone and cannot "
+                        "run again, so a plain retry fails again; retry it from an earlier step, or from the start"
+                    )
 
     def _subject(self, task: StoredEffect) -> str:
         return "it" if task.effect_id == self._task.effect_id else f"its called task {task.name} ({task.task_id})"

@@ -1,6 +1,7 @@
 """A retry refuses the work that would not run, and its dry run says so first."""
 
 import pytest
+from celery import group
 
 from outbox_core import DefinitiveError, Match
 from outbox_core.subscriptions.bots import Bot
@@ -143,14 +144,21 @@ def test_a_count_leaves_out_an_undone_workflow(flows, cli):
 
 
 @pytest.mark.parametrize("flows", ["memory"], indirect=True)
-def test_a_count_warns_that_a_caller_of_an_undone_workflow_fails_again(flows):
+@pytest.mark.parametrize("others", [0, 1])
+def test_a_count_warns_if_a_called_group_cannot_run_again_because_a_part_was_undone(flows, others):
     service = Service(flows)
     release_undone(service)
-    flows._task("caller", lambda task: task.step.call("order", service.task.s())).apply_async(task_id="caller")
+    members = [service.task.s(), *[flows._task("other", lambda _task: None).s()] * others]
+    flows._task("caller", lambda task: task.step.call("order", group(members))).apply_async(task_id="caller")
     flows.work()
+    service.release(lambda _: None)
     query = service.outbox.find_tasks("caller")
-    (warning,) = query.change("retry", **OPERATOR, dry_run=True).warnings
-    assert "has called process, which was undone" in warning
+    warnings = query.change("retry", **OPERATOR, dry_run=True).warnings
+    assert ["has called a task that was undone" in one for one in warnings] == [True] * others
     query.change("retry", **OPERATOR)
     flows.work()
-    assert "was undone" in service.outbox.task("caller").task.error
+    assert service.outbox.task("caller").task.state == ("failed" if others else "succeeded")
+    if others:
+        query.change("retry", **OPERATOR, from_start=True)
+        flows.work()
+        assert service.outbox.task("caller").task.state == "succeeded"

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_entries import SignalEntry
     from outbox_core.engine.store.store import Store, Tenant
+    from outbox_core.engine.workflows.steps import Signal
 
 PARTS = ("arguments", "result", "progress", "step", "error", "signal", "reply")
 _MAX_INDENTED_CHARS = 100_000
@@ -75,10 +77,9 @@ def _data(tenant: Tenant, task: StoredEffect, part: str, name: str, secrets: Seq
     if part == "result":
         return result_text(task, secrets)
     if part == "signal":
-        signals = (*task.signals.values(), *waiting_signals(tenant, task)[0])
-        return next(
-            (signal_value(one.value, one.name, secrets) for one in signals if one_line(one.signal_id) == name), ""
-        )
+        signals: list[SignalEntry | Signal] = [*task.signals.values(), *waiting_signals(tenant, task)[0]]
+        signal = next((one for one in signals if one_line(one.signal_id) == name), None)
+        return signal_value(signal.value, signal.name, secrets) if signal else ""
     if part == "reply":
         step = next((one for one in task.steps.values() if one.reply_to and one_line(one.reply_to) == name), None)
     else:
