@@ -18,8 +18,9 @@ from click.testing import CliRunner
 
 from outbox_core.cli import outbox
 from outbox_core.engine.model.effect import LAUNCH
+from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 from tests.harness.base import ACME
-from tests.harness.examples import dead_event, materialize
+from tests.harness.examples import dead_event, materialize, subscription
 from tests.harness.lifecycle import parked
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
@@ -43,6 +44,7 @@ def harness(named_database: Database[dict[str, Any]], monkeypatch: pytest.Monkey
 def failed(harness: MongoHarness, count: int, *, tenant: str = ACME, error_class: str = "KeyError") -> None:
     """Have rows that an outage has parked, their budget spent."""
     store = harness.store.tenant(tenant)
+    store.part(MongoSubscriptions).add(subscription(tenant=tenant))
     materialize(store, count, now=harness.now())
     harness.database["trigger_effects"].update_many(
         {"tenant_id": tenant, "state": "pending"},
