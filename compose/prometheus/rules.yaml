@@ -119,7 +119,7 @@ groups:
         expr: outbox_alarms{alarm="unknown_kind"} > 0
         labels: {severity: warning}
         annotations:
-          summary: Effects are waiting for a worker that knows their kind or bot.
+          summary: Effects are waiting for a worker that knows their kind or name.
           runbook: docs/runbook.md#outboxunknownkind
 
       - alert: OutboxConsumerLag

@@ -153,7 +153,7 @@ tests:
         alertname: OutboxUnknownKind
         exp_alerts:
           - exp_labels: {alarm: 'unknown_kind', severity: 'warning'}
-            exp_annotations: {summary: 'Effects are waiting for a worker that knows their kind or bot.', runbook: docs/runbook.md#outboxunknownkind}
+            exp_annotations: {summary: 'Effects are waiting for a worker that knows their kind or name.', runbook: docs/runbook.md#outboxunknownkind}
   - interval: 1m
     input_series:
       - {series: 'outbox_alarms{alarm="unknown_kind"}', values: '0x60'}

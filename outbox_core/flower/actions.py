@@ -67,7 +67,7 @@ _TASKS_DONE = {
 }
 _SHOWN_VERBS = {"replay": "retry", "discard": "cancel"}
 _TASKS_UNCHANGED = {
-    "cancel": "no longer in that state, or reserved by a worker",
+    "cancel": "no longer in that state, or running and not a task",
     "again": "already called again for this reason",
 }
 _SCHEDULE_DONE = {"pause": "Paused.", "resume": "Resumed.", "run": "The task will be called now."}

@@ -47,6 +47,6 @@ class BackfillPage(FormPage):
         def run(*, by: str, why: str) -> str:
             report = self._backfill(by=by, why=why, progress=show, stopping=job.stopping)
             show(report)
-            return " ".join([f"{summary(report, sub_id)}.", *report.warnings])
+            return f"{summary(report, sub_id)}."
 
         return run

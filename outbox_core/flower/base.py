@@ -386,7 +386,8 @@ class Page(BaseHandler):
 
     def scope_text(self, scope: Scope) -> str:
         """Describe what a pause applies to. A task is paused as a bot with its name."""
-        is_bot = scope.kind is PauseKind.BOT and self.has_events and scope.name not in self.capp.tasks
+        is_task = "." in scope.name or scope.name in self.capp.tasks
+        is_bot = scope.kind is PauseKind.BOT and self.has_events and not is_task
         return str(scope) if is_bot else scope.as_tasks
 
     def find_tasks(self, filters: Mapping[str, Any]) -> TaskQuery:

@@ -16,6 +16,7 @@ from tornado.escape import parse_qs_bytes, xhtml_escape
 from tornado.web import RequestHandler
 
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.errors import DefinitiveError, InvalidInputError, TransientError
 from outbox_core.flower.base import Page, Refusal
@@ -45,6 +46,7 @@ _SUBMISSION_FIELDS = frozenset({"_xsrf", "as_of", "form_id", "total"})
 _MAX_REFUSALS = 100
 
 _REPEATED = "This form had already been submitted, so nothing was repeated."
+_OUTCOME_UNKNOWN = "this Flower does not know how the first submission ended, so check its effect"
 
 
 class _RefusedError(InvalidInputError):
@@ -145,6 +147,7 @@ class FormPage(Page):
         is_first = began_at is None or self._claim(request.operation)
         job.phase = "applying"
         if not is_first:
+            job.report, job.total = SettleReport(warnings=(_OUTCOME_UNKNOWN,)), 0
             return _REPEATED
         try:
             return action(by=request.by, why=request.why)

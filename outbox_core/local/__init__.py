@@ -218,7 +218,7 @@ class LocalOutbox(Outbox):
         limits = self.settings.limits
         after_commit = None if self._at_once else self._relay_events
         store = MemoryStore(limits, clock=clock, entropy=self._entropy, after_commit=after_commit)
-        meters = StoredMeters(lambda: store.part(MongoMeters), clock, every_s=None)
+        meters = store.meters = StoredMeters(lambda: store.part(MongoMeters), clock, every_s=None)
         runtime = Runtime(
             clock=clock,
             entropy=self._entropy,

@@ -21,7 +21,7 @@ from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.model.transactions import current_transaction
 from outbox_core.engine.run.event_loop import in_event_loop
-from outbox_core.engine.telemetry.context import logged_step
+from outbox_core.engine.telemetry.context import TRACE_PARENT, logged_step
 from outbox_core.engine.workflows.paths import place_of_step
 from outbox_core.engine.workflows.steps import (
     BODY,
@@ -477,6 +477,8 @@ class StepLog:
         version = self.version if table.has_only_begun and not is_complete else 0  # Nothing else shows that it began.
         progress = self.progress.unstored(is_complete=is_complete)
         change = replaced(change, progress=progress, task_version=version, stopped=self.findings.has_stopped_run)
+        if self._spans and TRACE_PARENT not in self.run.effect.trace:
+            change = replaced(change, trace_parent=self.run.runtime.spans.carrier().get(TRACE_PARENT, ""))
         return self.retries.with_counts(change, is_retry=is_retry)
 
     def take_errors(self) -> list[BaseException]:

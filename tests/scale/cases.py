@@ -168,6 +168,7 @@ _PAGES = [
     Case("GET /consumers"),
     Case("GET /pauses"),
     Case("GET /progress"),
+    Case("GET /value?id=failed-8&part=error"),
     Case("GET /static/outbox.css"),
     Case("GET /action?do=cancel-tasks&name=remind"),
     Case("GET /action?do=cancel-tasks&tag=user=42"),

@@ -209,6 +209,20 @@ def test_an_undo_and_an_error_link_are_in_their_workflows_trace(app, flows):
     assert traces.one("outbox run value").parent.span_id == traces.one("outbox undo charge").context.span_id
 
 
+def test_a_workflow_whose_caller_has_no_traces_stays_in_the_trace_of_its_first_run(app, flows):
+    @flows.flow
+    def order(self):
+        self.step.add_undo("charge", flows.value.si("refund"))
+        self.step.call("charge", flows.value.si("card"))
+        raise ValueError("declined")
+
+    order.delay()
+    traces = Traces(app.outbox)
+    flows.work()
+    assert (len(traces.runs("order")), flows.ran("value")) == (2, ["card", "refund"])
+    assert len(set(map(trace_of, traces.named("outbox run")))) == 1
+
+
 def test_the_body_of_a_chord_is_in_the_trace_of_its_call(timed, traces):
     chord([timed.value.s(1), timed.value.s(2)], timed.total.s()).delay()
     timed.work()

@@ -15,7 +15,7 @@ from outbox_core.common.tags import TAGS
 from outbox_core.engine.limits.lasting import LASTING_PERMIT
 from outbox_core.engine.model import states
 from outbox_core.engine.model.deadlines import OVERDUE
-from outbox_core.engine.model.effect import Revoked
+from outbox_core.engine.model.effect import BEGINNING, Revoked
 from outbox_core.engine.model.flow import BULK_UNDO_RANK
 from outbox_core.engine.model.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
 from outbox_core.engine.model.repeats import RECEIPTS_OF
@@ -31,6 +31,7 @@ from outbox_core.engine.store.transitions_codec import (
     revoke_update,
 )
 from outbox_core.engine.telemetry.context import CARRIER_ENTRIES
+from outbox_core.engine.telemetry.endings import count_cancelled
 from outbox_core.engine.workflows.store.steps_codec import CONTINUED
 
 if TYPE_CHECKING:
@@ -57,6 +58,8 @@ _FIELDS = [
     "members",
     "place",
     "steps",
+    "first_created_at",
+    BEGINNING,
     "set_aside",
     "claim_id",
     "done_after",
@@ -134,9 +137,10 @@ class RelativeWrites(EffectCollections):
         for queue, ids in by_queue.items():
             update = [*revoke_update(queue, terminate=terminate), *marks]
             self._update_all({**self._with_ids(ids), **_UNFINISHED}, update)
-        if continued := [row.effect_id for row in rows if row.is_continued]:
+        if continued := {row.effect_id: row.document for row in rows if row.is_continued}:
             ended = {"revoked": True, "outcome": DropReason.REVOKED.value, "done_at": NOW, "updated_at": NOW}
-            self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}, *marks])
+            count = self._update_all({**self._with_ids(list(continued)), **CONTINUED}, [{"$set": ended}, *marks])
+            count_cancelled(self.meters, list(continued.values())[:count], self._now())
 
     def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
         """End the given replaced tasks as revoked, if their canvas has no unfinished task. Return the ended ids."""

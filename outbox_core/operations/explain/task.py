@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.call_messages import read_message
+from outbox_core.engine.model.cancellation import KILLING_POOLS
 from outbox_core.engine.model.effect import DEFAULT_TENANT
 from outbox_core.engine.model.outcomes import CANCELLED, DISCARDED, DropReason
 from outbox_core.engine.model.states import State
@@ -36,7 +37,6 @@ _ENDINGS: Mapping[str, str] = {
     DropReason.REPLACED: "replaced by another task",
 }
 _GUIDE = "docs/how-to/release-workflow.md"
-_KILLING_POOLS = ("prefork", "gevent", "eventlet")
 
 
 def task_status(context: ExplainContext, effect: StoredEffect, unread: int) -> str:
@@ -139,7 +139,7 @@ def _running_reasons(context: ExplainContext, effect: StoredEffect, *, has_lease
         yield "it was revoked, so it will not be retried; terminate it to stop this run"
     elif effect.batch_size > 1:
         yield "it runs in a batch with other calls, so this run finishes; it will not be retried"
-    elif worker is not None and worker.pool not in _KILLING_POOLS:
+    elif worker is not None and worker.pool not in KILLING_POOLS:
         yield (
             f"the {worker.pool} pool cannot terminate a task, so this run finishes unless it is a coroutine or checks "
             "is_cancelled; it will not be retried"

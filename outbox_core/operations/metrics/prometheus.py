@@ -230,8 +230,8 @@ COUNTERS: dict[Count, tuple[str, str, str]] = {
     Count.EFFECTS_CREATED: ("outbox_rows_made", "Matches stored for events and their subscriptions.", ""),
     Count.EVENTS_DRAINED: ("outbox_events_drained", "Events processed by subscription matching, including gaps.", ""),
     Count.SETTLED: ("outbox_settled", "Outcomes recorded, by state transition.", "edge"),
-    Count.RUNS: ("outbox_runs", "Finished runs, by task or bot.", "bot"),
-    Count.RUN_SECONDS: ("outbox_run_seconds", "Total run time in seconds, by task or bot.", "bot"),
+    Count.RUNS: ("outbox_runs", "Finished runs, by task or subscriber.", "bot"),
+    Count.RUN_SECONDS: ("outbox_run_seconds", "Total run time in seconds, by task or subscriber.", "bot"),
     Count.CANCELLED: ("outbox_cancelled", "Calls that were cancelled, revoked or terminated, or have expired.", "name"),
 }
 """Metric name (without `_total`), help text and label name of each worker counter."""
