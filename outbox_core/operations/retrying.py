@@ -15,7 +15,7 @@ from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.runnable import is_stored_call_expired
-from outbox_core.engine.store.effects_codec import decode_effect
+from outbox_core.engine.store.effects_codec import decode_as_claimed
 from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal
 from outbox_core.engine.workflows.store.pages import lost_signal_pages, with_paged_steps
 from outbox_core.errors import InvalidInputError
@@ -158,7 +158,7 @@ class Retry:
 
 def _no_longer_matches(subscription: Subscription, row: StoredEffect) -> bool:
     try:
-        launch = decode_effect(dict(row.document))
+        launch = decode_as_claimed(row)
     except ValueError:  # A damaged launch only fails again.
         return False
     return not launch.consume_marked and mismatch(subscription, launch.attributes) is not None

@@ -216,7 +216,7 @@ def parts_of_the_whole_store() -> set[str]:
 @pytest.mark.promise("L21")
 def test_the_calls_that_span_tenants_are_a_short_closed_list(twin) -> None:
     assert {name for name in (*vars(Store), *vars(twin.store)) if not name.startswith("_")} == {
-        *("database", "storage", "limits", "clock", "entropy"),  # The parts are built from these.
+        *("database", "storage", "limits", "clock", "entropy", "meters"),  # The parts are built from these.
         "maintenance",
         "pauses",
         "limiters",

@@ -301,7 +301,7 @@ def test_a_retry_gets_the_same_signals_and_those_sent_to_the_failed_call(service
 
 
 def test_a_restart_is_refused_if_its_signals_would_not_fit(service, monkeypatch):
-    monkeypatch.setattr("outbox_core.operations.replay.MAX_SIGNALS", 2)
+    monkeypatch.setattr("outbox_core.operations.retrying.MAX_SIGNALS", 2)
     service.start(lambda step: failing(service, step))
     send(service, range(2))
     send(service, ["end"], "stop")

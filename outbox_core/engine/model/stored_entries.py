@@ -194,6 +194,10 @@ class StepEntry:
         """Whether it has ended with a value, an error or a signal."""
         return bool(self.document.keys() & {"value", "error", "signal"})
 
+    def with_value(self, value: str) -> StepEntry:
+        """Return a copy with another encoded value."""
+        return StepEntry({**self.document, "value": value})
+
     @property
     def has_worked(self) -> bool:
         """Whether it has a value, or has started a call."""

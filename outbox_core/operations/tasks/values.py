@@ -88,7 +88,7 @@ def _data(tenant: Tenant, task: StoredEffect, part: str, name: str, secrets: Seq
         return ""
     asked = {signal.signal_id: signal.name for signal in task.signals.values()}
     if is_large(step.value):
-        step = StepEntry({**step.document, "value": _with_chunks(tenant, step.value)})
+        step = step.with_value(_with_chunks(tenant, step.value))
     return step_value(step, asked.get(step.reply_to, step.name), task.signals, secrets)
 
 

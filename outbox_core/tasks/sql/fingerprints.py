@@ -97,7 +97,7 @@ _NEWER_FLAGS = {"outbox_core.engine.limits.quotas": ("per_key", "until")}
 _DERIVED = {
     "outbox_core.engine.model.effect": (
         "has_followers", "lasting_permit", "held_keys", "unique_key", "awaits_key", "holds_lock", "is_overdue",
-        "position", "awaits_relay",
+        "position", "awaits_relay", "beginning",
     ),
     "outbox_core.engine.pauses.scopes": ("is_automatic",),
 }  # fmt: skip

@@ -140,7 +140,11 @@ class History:
                 yield f"{saw['step']} read {signal}, which was sent after its timeout"
 
     def precedes(self, accepted, signal):
-        """Return whether an accepted signal must be read before another, whichever attempt has stored that."""
+        """Return whether an accepted signal must be read before another, whichever attempt has stored each."""
+        # If another sender's transaction already holds its id, it is a repeat, and has the place of that one's commit.
+        own = (one for one in self.of(*_ACCEPTED) if one["signal"] == accepted["signal"])
+        earlier = [one for one in own if one["how"] == "commit" and one["began"] < accepted["began"]]
+        accepted = max([accepted, *earlier], key=lambda one: one["position"])
         for sent in self.of("sending"):
             if sent["signal"] != signal or sent["position"] < self.first_sent[signal]["position"]:
                 continue
