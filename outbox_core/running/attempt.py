@@ -437,7 +437,7 @@ class Attempt:
                     self._result.close()
                     raise InvalidInputError(_RETURNED_COROUTINE)
                 if self._retry.call is not None:  # After `retry(throw=False)`, or a caught Retry.
-                    raise Retry
+                    raise Retry(exc=self._retry.cause)
                 if self._check.has_seen_revocation and not self._state.is_replacing:
                     raise Ignore("revoked")  # noqa: TRY301 - it rolls back a transaction, and the tracer stores nothing
                 self._end_body()

@@ -43,6 +43,11 @@ class RunRetry:
         self._new_arguments = False
         self.call: NewTask | None = None
 
+    @property
+    def cause(self) -> BaseException | None:
+        """The exception that the task has last passed to `retry`, if any."""
+        return getattr(self._requested[-1], "exc", None) if self._requested else None
+
     def note_arguments(self, request: Mapping[str, Any]) -> None:
         """Remember a debounced call's arguments, in order to tell whether its retry has others."""
         if self._run.call.debounce_key:

@@ -229,7 +229,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list(twin) -> None:
         "group",
     }
     assert parts_of_the_whole_store() == {
-        *("MongoMeters", "MongoMetricsStore", "TaskCounter"),
+        *("MongoMeters", "MongoMetricsStore", "TaskCounter", "MongoWorkflowCounts"),
         *("MongoSchema", "MongoLifecycleMaintenance", "MongoUndrained"),
         *("MongoRetention", "EventRetention", "MongoRunRecords"),
         *("MongoSearch", "MongoMatches", "MongoEventSearch", "MongoEventFeed", "MongoWorkflows"),

@@ -155,6 +155,7 @@ def _raise(error):
         (lambda _: _raise(Reject(requeue=True)), {}, ("postponed", None)),
         (lambda task: task.retry(), {}, ("retried", None)),
         (lambda task: task.retry(exc=KeyError()), {}, ("retried", "KeyError")),
+        (lambda task: task.retry(exc=KeyError(), throw=False), {}, ("retried", "KeyError")),
         (lambda _: _raise(Reject()), {}, ("failed", "Reject")),
         (lambda _: _raise(KeyError()), {}, ("failed", "KeyError")),
         (lambda _: None, {"before_start": lambda *_: _raise(KeyError())}, ("failed", "KeyError")),

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.redaction import redact
 from outbox_core.engine.model.chunks import is_large, joined, listed_chunks
-from outbox_core.engine.model.stored_entries import StepEntry
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.explain.steps import signal_value, step_value, waiting_signals
 from outbox_core.operations.schedules.reading import find_schedule
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.model.stored_entries import SignalEntry
+    from outbox_core.engine.model.stored_entries import SignalEntry, StepEntry
     from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.engine.workflows.steps import Signal
 
