@@ -17,7 +17,7 @@ from outbox_core.common.ids import encodable, is_built_in
 from outbox_core.common.redaction import may_have_secret, redact_text
 from outbox_core.common.user_code import catchable
 from outbox_core.tasks.current import current_attempt
-from outbox_core.telemetry.logs import escape_record
+from outbox_core.telemetry.logs import MASKED_TRACEBACK, escape_record
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -133,6 +133,6 @@ def adjust_tracer_record(record: logging.LogRecord) -> bool:
     if isinstance(record.exc_info, tuple) and record.exc_info[1] is not None:
         text = logging.Formatter().formatException(record.exc_info)
         if may_have_secret(text, attempt.hidden) and (redacted := redact_text(text, attempt.hidden)) != text:
-            record.exc_text = redacted
+            record.exc_text = vars(record)[MASKED_TRACEBACK] = redacted
     escape_record(record)
     return True

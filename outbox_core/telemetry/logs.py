@@ -14,6 +14,8 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from celery import current_task
+
 from outbox_core.common.ids import encodable
 from outbox_core.common.redaction import redact, redact_text, redact_value
 from outbox_core.common.terminal import printable
@@ -27,6 +29,9 @@ if TYPE_CHECKING:
 
 PLAIN = "plain"
 JSON = "json"
+
+MASKED_TRACEBACK = "outbox_traceback"
+"""The attribute of a record with a copy of its `exc_text`, which structlog discards."""
 
 _OWN_LOGGERS = ("outbox.", "tasks.worker", "tasks.beat")
 
@@ -90,17 +95,18 @@ def apply_format(logger: logging.Logger, log_format: str) -> None:
 
 
 def apply_structured_format(log_format: str) -> None:
-    """Set the console or JSON format on every handler that writes to a stream or a file, whoever has made it.
+    """Set the console or JSON format on the stream and file handlers of the root logger, and of Celery's loggers.
 
-    Other handlers, such as those that send mail, keep their formats. So do all handlers with the plain format.
+    Other handlers keep their formats. So does a formatter of the application's own class, which may hide data.
     """
     if log_format == PLAIN:
         return
-    for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
-        for handler in getattr(logger, "handlers", ()):  # A placeholder for a logger has none.
-            if isinstance(handler, logging.StreamHandler) and not isinstance(handler.formatter, RedactingFormatter):
+    names = [name for name in logging.root.manager.loggerDict if name.partition(".")[0] == "celery"]
+    for logger in [logging.root, *map(logging.getLogger, names)]:
+        for handler in logger.handlers:
+            is_stock = type(handler.formatter).__module__.partition(".")[0] in {"builtins", "logging", "celery"}
+            if isinstance(handler, logging.StreamHandler) and is_stock:
                 handler.setFormatter(formatter_of(log_format))
-    configure_structlog(log_format)
 
 
 def set_up_logs(log_format: str, level: int = logging.WARNING) -> None:
@@ -147,7 +153,16 @@ def _structured(log_format: str) -> logging.Formatter:
         # Rich tracebacks would expose local variables.
         renderer = ConsoleRenderer(colors=False, exception_formatter=plain_traceback)
     meta = ProcessorFormatter.remove_processors_meta
-    return ProcessorFormatter(processors=[_fields, StackInfoRenderer(), format_exc_info, meta, _redacted, renderer])
+    processors = [_masked_traceback, _fields, StackInfoRenderer(), format_exc_info, meta, _redacted, renderer]
+    return ProcessorFormatter(processors=processors)
+
+
+def _masked_traceback(_logger: object, _method: str, event_dict: EventDict) -> EventDict:
+    """Use the traceback in which a run has hidden its call's secrets, instead of formatting the exception anew."""
+    if text := getattr(event_dict["_record"], MASKED_TRACEBACK, ""):
+        event_dict.pop("exc_info", None)
+        event_dict["exception"] = text
+    return event_dict
 
 
 def _redacted(_logger: object, _method: str, event_dict: EventDict) -> EventDict:
@@ -166,5 +181,7 @@ def _fields(_logger: object, _method: str, event_dict: EventDict) -> EventDict:
         "logger": record.name,
         "event": event_dict.get("event"),
     }
+    if current_task and current_task.request.id:  # An ordinary task has no log context.
+        fields |= {"task_id": current_task.request.id, "task_name": current_task.name}
     reserved = {**fields, **log_context()}
     return reserved | {name: value for name, value in event_dict.items() if name not in reserved}

@@ -22,6 +22,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from outbox_core.common.background import OutboxThread
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.process import PerProcess
+from outbox_core.common.redaction import redact
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.causes import only_cause
 from outbox_core.engine.model.outcomes import Failed, bounded
@@ -116,7 +117,7 @@ class OtelSpans(Spans):
     @contextmanager
     def signal(self, tenant_id: str, signal: Signal) -> Iterator[Signal]:
         """Open a producer span, to which the run that takes the signal links."""
-        attributes = {**_attributes("send", "signal", tenant_id, 1, signal.signal_id), _SIGNAL: signal.name}
+        attributes = {**_attributes("send", "signal", tenant_id, 1, signal.signal_id), _SIGNAL: redact(signal.name)}
         with self._span("outbox signal", SpanKind.PRODUCER, attributes, links=()) as span:
             yield replace(signal, sender=_carrier_of(span).get(TRACE_PARENT, ""))
 
@@ -192,7 +193,7 @@ class OtelSpans(Spans):
         if run is None or run.span is None:
             return OpenSpan()
         attributes: dict[str, str | int | float] = {
-            "outbox.step": step.label,
+            "outbox.step": redact(step.label),
             "outbox.step.kind": step.kind.value,
             "outbox.tenant": job.effect.tenant_id,
             "messaging.message.id": job.effect.task_id,
@@ -201,7 +202,7 @@ class OtelSpans(Spans):
         links = []
         if signal is not None:
             waited_s = (step.at - (step.began or step.at)).total_seconds()
-            attributes |= {_SIGNAL: signal.name, "outbox.step.waited_s": waited_s}
+            attributes |= {_SIGNAL: redact(signal.name), "outbox.step.waited_s": waited_s}
             links = _links([{TRACE_PARENT: signal.sender}])
             run.span.link(links)
         parent = None

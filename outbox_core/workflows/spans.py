@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from celery.exceptions import Ignore, Reject, Retry
 
+from outbox_core.common.redaction import redact
 from outbox_core.common.user_code import is_shutdown
 from outbox_core.engine.run.branches import RunSuspended
 from outbox_core.engine.run.running import failure_from_exception
@@ -77,7 +78,8 @@ class StepSpans:
         """Start a span. One run of an entity can take any number of signals, so each further one starts a trace."""
         run = self._run
         what = "undo" if run.effect.name == UNDO else "step"  # An undo has the name of the step that it undoes.
-        name = f"outbox {what} {'reply' if step.kind is StepKind.REPLY else step.name}"  # A reply's name has an id.
+        own = "reply" if step.kind is StepKind.REPLY else redact(step.name)  # A reply's name has an id.
+        name = f"outbox {what} {own}"
         signal = self._table.workflow.signal_of(step)
         if signal is None:
             return run.runtime.spans.step(run.job, name, step)

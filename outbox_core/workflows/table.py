@@ -318,6 +318,8 @@ class StepTable:
             raise
 
     def secrets(self) -> list[str]:
-        """Return the secrets that the finished steps have returned."""
+        """Return the secrets that the finished steps have returned, or have received in signals."""
         steps = list(self.steps.values())
-        return [secret for step in steps if step.value for secret in hidden_in_step(step.name, step.value)]
+        values = [(step.name, step.value) for step in steps if step.value]
+        values += [(one.name, f'{{"args": [{one.value}]}}') for one in map(self.workflow.signal_of, steps) if one]
+        return [secret for name, value in values for secret in hidden_in_step(name, value)]

@@ -95,7 +95,8 @@ def test_a_cancellation_by_tag_finds_the_calls_whose_state_changes_meanwhile(mon
 
     report = find(tags=USER).change("cancel", **OPERATOR, progress=change_states)
     assert (report.settled, report.taken) == (count + 1, 0)
-    assert len(ids(find(state="cancelled"))) == count + 1
+    left = effects.find({"state": {"$ne": "done"}})
+    assert [(one["event_id"], one["revoked"]) for one in left] == [("running", True)]  # A worker drops it.
 
 
 @pytest.mark.parametrize(
@@ -225,7 +226,7 @@ def test_only_a_tags_page_shows_prefetched_calls_as_running_and_only_among_many_
     mongo_harness.database["trigger_effects"].insert_many(calls)
     assert len(reader.find_tasks(tags=USER, state="running").page().tasks) == listed
     assert len(reader.find_tasks(state="running").page().tasks) == 2
-    assert reader.find_tasks(tags=USER).change("cancel", **OPERATOR, dry_run=True).settled == claims - 2
+    assert reader.find_tasks(tags=USER).change("cancel", **OPERATOR, dry_run=True).settled == claims
 
 
 def test_each_state_selects_its_tagged_tasks(harness, outbox):

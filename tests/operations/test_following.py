@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 from celery import chord
 
+from outbox_core.errors import ContentionError
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from tests.operations.moving_work import TAGS, MovingWork
 from tests.operations.rows import OPERATOR
@@ -215,3 +216,38 @@ def test_chains_and_chords_are_followed_on_mongodb(mongo_harness, app, echo):
         pass
     assert app.outbox.find_tasks(name="echo").change("terminate", **OPERATOR, as_of=as_of).settled == 3
     assert not list(app.outbox.find_tasks(state="scheduled"))
+
+
+def test_a_task_that_keeps_changing_does_not_delay_the_cancellation_of_the_others(work, monkeypatch):
+    ids = [work.second.apply_async(tags=TAGS, countdown=60).id for _ in range(8)]
+    stop = TaskChanger._stop
+
+    def conflict_with_a_worker(self, tenant, rows, *args, **options):
+        if len(rows) > 1 and any(row.task_id == ids[3] for row in rows):
+            raise ContentionError("a worker has written")
+        return stop(self, tenant, rows, *args, **options)
+
+    monkeypatch.setattr(TaskChanger, "_stop", conflict_with_a_worker)
+    assert counted(work, "cancel", tags=TAGS)().settled == len(ids)
+
+
+def test_a_cancellation_by_tag_says_that_later_calls_continue(work):
+    work.second.apply_async(tags=TAGS, countdown=60)
+    cancel = counted(work, "cancel", tags=TAGS)
+    work.kit.advance("1s")
+    work.second.apply_async(tags=TAGS, countdown=60)
+    report = cancel()
+    assert (report.settled, ["called later continue (1)" in one for one in report.warnings]) == (1, [True])
+
+
+@pytest.mark.parametrize("terms", [{"step": "payment"}, {"state": "suspended"}], ids=["step", "state"])
+def test_a_cancellation_leaves_a_call_that_has_come_to_match_since_the_count(app, work, terms):
+    @app.task(name="shop.order", bind=True)
+    def order(self):
+        self.step.wait_for("payment")
+
+    result = order.apply_async(countdown=60)
+    work.kit.advance("1s")
+    cancel = counted(work, "cancel", **terms)
+    work.kit.run_for("2m")
+    assert (cancel().settled, str(work.outbox.task(result.id).task.state)) == (0, "suspended")

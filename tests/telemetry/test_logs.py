@@ -29,7 +29,15 @@ from outbox_core.settings import Settings
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.subscriptions.drain import drain_tenant
 from outbox_core.subscriptions.subscribing import add_subscription
-from outbox_core.telemetry.logs import apply_format, configure_structlog, formatter_of, set_up_logs
+from outbox_core.telemetry.logs import (
+    MASKED_TRACEBACK,
+    RedactingFormatter,
+    apply_format,
+    apply_structured_format,
+    configure_structlog,
+    formatter_of,
+    set_up_logs,
+)
 from tests.harness.apps import installed
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
@@ -190,16 +198,16 @@ def test_applying_a_log_format_twice_changes_nothing() -> None:
 @pytest.mark.parametrize("log_format", ["plain", "json"])
 @pytest.mark.parametrize("signal", ["after_setup_task_logger", "celeryd_after_setup"])
 def test_an_app_that_calls_install_gets_the_format_on_its_own_streams(log_format, signal, monkeypatch) -> None:
-    root, own = lonely("root"), lonely("shop")
-    own.addHandler(logging.StreamHandler(stream := io.StringIO()))
-    own.addHandler(mail := logging.NullHandler())
-    root.manager = SimpleNamespace(loggerDict={"shop": own, "parent": logging.PlaceHolder(own)})
+    root = lonely("root")
+    root.addHandler(logging.StreamHandler(stream := io.StringIO()))
+    root.addHandler(mail := logging.NullHandler())
+    root.manager = SimpleNamespace(loggerDict={})
     sent = getattr(signals, signal)
     monkeypatch.setattr(sent, "receivers", [])
     with installed(Celery(set_as_current=False), Settings(log_format=log_format)), monkeypatch.context() as patch:
         patch.setattr(logging, "root", root)
         sent.send(sender=None)
-    own.warning("charged")
+    root.warning("charged")
     line = stream.getvalue().strip()
     assert (line if log_format == "plain" else json.loads(line)["event"], mail.formatter) == ("charged", None)
 
@@ -312,3 +320,34 @@ def test_an_observers_lines_carry_its_consumer_whoever_hosts_it(twin: TwinHarnes
         as_observed(store), runtime, Observer(consumer_id="mailbox", start=Start.BEGINNING, function=observe)
     )
     assert seen == [{"tenant": ACME, "consumer": "mailbox", "worker": "worker-1"}]
+
+
+def test_a_line_of_an_ordinary_task_names_that_task() -> None:
+    log = Log("json")
+    app = Celery(set_as_current=False)
+
+    @app.task(name="shop.mail", shared=False)
+    def mail():
+        log.logger.warning("sent")
+
+    mail.apply(task_id="one")
+    assert {"task_id": "one", "task_name": "shop.mail"}.items() <= log.objects[0].items()
+
+
+def test_a_traceback_in_which_a_run_has_hidden_secrets_is_not_formatted_anew() -> None:
+    log = Log("json")
+    log.logger.error("failed", exc_info=ValueError("bad t0ps3cret"), extra={MASKED_TRACEBACK: "ValueError: bad ***"})
+    assert log.objects[0]["exception"] == "ValueError: bad ***"
+
+
+def test_the_applications_own_formatters_and_loggers_keep_their_formats(monkeypatch) -> None:
+    class Masking(logging.Formatter):
+        pass
+
+    stock, masking, audit = (logging.StreamHandler() for _ in range(3))
+    masking.setFormatter(Masking())
+    monkeypatch.setattr(logging.getLogger("shop.audit"), "handlers", [audit])
+    monkeypatch.setattr(logging.getLogger("celery.task"), "handlers", [stock, masking])
+    monkeypatch.setattr(logging.root, "handlers", [])
+    apply_structured_format("json")
+    assert [type(one.formatter) for one in (stock, masking, audit)] == [RedactingFormatter, Masking, type(None)]

@@ -292,6 +292,35 @@ def test_any_other_loop_leaves_its_callers_trace_later(timed, traces):
     assert (last.parent, linked(last)) == (None, [earlier[-1].context.span_id])
 
 
+@pytest.mark.parametrize("way", ["retry", "call"])
+def test_a_loop_of_retries_or_calls_leaves_its_callers_trace(timed, traces, way):
+    @timed.app.task(name="poll", bind=True, max_retries=None)
+    def poll(self):
+        if way == "retry" and self.request.retries <= MAX_TURNS:
+            raise self.retry(countdown=0)
+        for _ in range(MAX_TURNS + 1 if way == "call" else 0):
+            self.step.call("look", timed.value.s("x"))
+
+    poll.delay()
+    timed.work()
+    traces_of_runs = list(map(trace_of, traces.named("outbox run poll")))
+    assert len(set(traces_of_runs[:MAX_TURNS])) == 1 < len(set(traces_of_runs))
+
+
+def test_no_span_has_the_password_of_a_url_in_a_name_or_of_a_signal(timed, traces):
+    @timed.flow
+    def order(self):
+        answer = self.step.wait_for("https://ann:hunter2@shop.test/")
+        self.step.run("log in", _raise, ValueError(f"{answer['password']} is wrong"))
+
+    result = order.delay()
+    timed.work()
+    timed.app.outbox.signal(result.id, "https://ann:hunter2@shop.test/", {"password": "hunter3-secret"})
+    timed.work()
+    assert traces.steps()[-1] == ("log in", "ValueError")
+    assert "hunter" not in "".join(span.to_json() for span in traces.named(""))
+
+
 def test_the_spans_of_a_call_name_its_queue_and_its_task(timed, kit, traces):
     result = timed.value.apply_async(["x"], queue="kitchen")
     kit.run_for("1m")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.common.redaction import redact
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.outcomes import Crashed, Delivered, Dropped, Failed, Hung, Retried, Suspended
 from outbox_core.engine.workflows.steps import StepKind
@@ -15,12 +16,12 @@ if TYPE_CHECKING:
     from outbox_core.engine.model.outcomes import Outcome
 
 MAX_TURNS = 20
-"""How often a task that is not an entity can repeat a wait, or be replaced, in its caller's trace."""
+"""How often a task that is not an entity can repeat a wait, or be retried or replaced, in its caller's trace."""
 
 MAX_RUNS = 200
 """How many runs of any task are in its caller's trace. This limits a loop whose steps all have different names."""
 
-_LOOP_WAITS = (StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.RECEIVE)
+_LOOP_WAITS = (StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.RECEIVE, StepKind.CALL)
 _REPLACEMENTS = "replaced_task_nesting"
 
 
@@ -35,10 +36,10 @@ def starts_own_trace(effect: Effect) -> bool:
     if call is None:
         return False
     steps = call.workflow.steps.values() if call.workflow else ()
-    repeats = max((step.number - 1 for step in steps if step.kind in _LOOP_WAITS), default=0)
+    repeats = max((step.number - 1 for step in steps if step.kind in _LOOP_WAITS and not step.started_id), default=0)
     replacements = read_message(call.message).get(_REPLACEMENTS) if _REPLACEMENTS in call.message else 0
     turns = repeats + (replacements if isinstance(replacements, int) else 0)
-    return is_past_trace(effect, turns) or effect.claims > MAX_RUNS
+    return is_past_trace(effect, turns) or call.retries >= MAX_TURNS or effect.claims > MAX_RUNS
 
 
 def failure_of(effect: Effect, outcome: Outcome | None) -> Failed | None:
@@ -66,7 +67,7 @@ def outcome_attributes(outcome: Outcome | None) -> dict[str, str]:
         case Dropped(reason=reason):
             return {"outbox.outcome": reason.value}
         case Suspended(wait=wait) if wait.target:
-            return {"outbox.outcome": "suspended", "outbox.waits_for": wait.target}
+            return {"outbox.outcome": "suspended", "outbox.waits_for": redact(wait.target)}
         case Crashed() | Hung():
             return {"outbox.outcome": "failed"}
         case _:

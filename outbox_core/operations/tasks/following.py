@@ -44,9 +44,22 @@ _CLOCK_MARGIN = timedelta(minutes=1)
 _STATE_AFTER = {SUSPEND.name: TaskState.SUSPENDED, RETRY.name: TaskState.RETRYING, RETRY_TASK.name: TaskState.RETRYING}
 
 
-def had_name(scan: TaskScan, task: StoredEffect, at: datetime) -> bool:
+def _had_name(scan: TaskScan, task: StoredEffect, at: datetime) -> bool:
     """Return whether a call had a scan's name at a time. Another task may have replaced it since."""
     return not task.is_task or scan.name in {None, (_replaced_call_at(task, at) or task).name}
+
+
+def may_have_matched(scan: TaskScan, task: StoredEffect, at: datetime) -> bool:
+    """Return False if a task matches a scan now, but is known to have had another name, step or state at a time."""
+    if not _had_name(scan, task, at):
+        return False
+    if not task.is_task or task.updated_at is None or task.updated_at < at:
+        return True
+    wait = task.open_wait
+    if scan.step is not None and wait and wait.since and wait.since > at:
+        return False
+    is_any_state = set(UNFINISHED_STATES).issubset(scan.states)
+    return is_any_state or _state_at(task, at) in {None, TaskState.RUNNING, *scan.states}
 
 
 def _replaced_call_at(task: StoredEffect, at: datetime) -> ReplacedCall | None:
@@ -97,7 +110,7 @@ class Follower:
         changed_at = task.done_at or task.updated_at
         if changed_at is None or changed_at < self.as_of or task.trace_entry(UNDOING):
             return False
-        if not had_name(scan, task, self.as_of):
+        if not may_have_matched(scan, task, self.as_of):
             return False
         if task_state(task, scan.now) in scan.states:
             return True

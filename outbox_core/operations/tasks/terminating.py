@@ -51,6 +51,15 @@ _RECENT = timedelta(seconds=10)
 _TO_STOP = (*UNFINISHED_STATES, TaskState.FAILED)
 
 
+def called_since(reader: TaskReader, scan: TaskScan, changer: TaskChanger) -> SettleReport:
+    """Return a warning if a cancellation by tag has left matches, such as those that its tasks have called."""
+    left = [row for row in _matches(reader, scan, UNFINISHED_STATES) if row.effect_id not in changer.running]
+    if not (count := sum(not row.is_revoked for row in left)):
+        return SettleReport()
+    warning = f"matching tasks that were called later continue ({count:,}); `outbox tasks terminate` stops those too"
+    return SettleReport(warnings=(warning,))
+
+
 def terminate_rest(
     reader: TaskReader,
     scan_now: Callable[[], TaskScan],
