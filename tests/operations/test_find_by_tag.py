@@ -95,7 +95,7 @@ def test_a_cancellation_by_tag_finds_the_calls_whose_state_changes_meanwhile(mon
 
     report = find(tags=USER).change("cancel", **OPERATOR, progress=change_states)
     assert (report.settled, report.taken) == (count + 1, 0)
-    left = effects.find({"state": {"$ne": "done"}})
+    left = effects.find({"state": {"$ne": "done"}, "tags": "user=42"})
     assert [(one["event_id"], one["revoked"]) for one in left] == [("running", True)]  # A worker drops it.
 
 

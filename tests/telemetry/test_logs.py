@@ -201,7 +201,7 @@ def test_an_app_that_calls_install_gets_the_format_on_its_own_streams(log_format
     root = lonely("root")
     root.addHandler(logging.StreamHandler(stream := io.StringIO()))
     root.addHandler(mail := logging.NullHandler())
-    root.manager = SimpleNamespace(loggerDict={})
+    root.manager = SimpleNamespace(loggerDict={}, disable=0)
     sent = getattr(signals, signal)
     monkeypatch.setattr(sent, "receivers", [])
     with installed(Celery(set_as_current=False), Settings(log_format=log_format)), monkeypatch.context() as patch:
