@@ -182,6 +182,6 @@ def _fields(_logger: object, _method: str, event_dict: EventDict) -> EventDict:
         "event": event_dict.get("event"),
     }
     if current_task and current_task.request.id:  # An ordinary task has no log context.
-        fields |= {"task_id": current_task.request.id, "task_name": current_task.name}
+        fields.update(task_id=current_task.request.id, task_name=current_task.name)
     reserved = {**fields, **log_context()}
     return reserved | {name: value for name, value in event_dict.items() if name not in reserved}

@@ -16,7 +16,7 @@ from outbox_core.workflows.calls import end_call
 from tests.workflows.small_pages import pages_of_two_steps
 from tests.workflows.started import Order
 
-pytestmark = pytest.mark.promise("T13")
+pytestmark = [pytest.mark.promise("T13"), pytest.mark.long_variants]
 
 
 @pytest.fixture
