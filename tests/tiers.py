@@ -45,7 +45,7 @@ def needs_server(item):
 
 def _is_variant(item):
     """Return whether this is a later case of a parametrized test."""
-    return any(item.callspec.indices.values())
+    return hasattr(item, "callspec") and any(item.callspec.indices.values())
 
 
 def stage_of(item):
