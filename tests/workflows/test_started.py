@@ -223,6 +223,17 @@ def test_many_large_results_can_arrive_before_the_next_run(order):
     assert order.run(code) == 25 * 200_000 > MAX_STEP_BYTES
 
 
+def test_a_large_result_reaches_a_caller_that_is_stored_without_a_queue(order):
+    def large(task):
+        task.step.sleep("work", 60)
+        return "x" * 300_000
+
+    signature = order.flows.flow(large).s()
+    order.start(lambda step: len(step.call("job", signature)))
+    order.edit({"$unset": {"queue": ""}})
+    assert order.after() == 300_000
+
+
 def test_calls_that_end_at_the_same_time_need_not_repeat_their_writes(flows, monkeypatch):
     order = Order(flows, None)
     end_call, ends = StepWrites.end_call, []

@@ -71,3 +71,12 @@ def test_revoke_passes_on_terminate(order, terminate):
         return order.outbox.tenant("default").effects.relatives(["job"])[0].is_terminated
 
     assert order.run(code) is terminate
+
+
+def test_revoke_passes_through_two_failed_tasks(order):
+    def middle(task):
+        task.step.call("part", order.failing())
+
+    signature = order.flows.flow(middle).s()
+    order.run(lambda step: step.receive("ended", step.start("middle", signature)).revoke())
+    assert (order.state, order.done) == ("succeeded", [])

@@ -95,6 +95,16 @@ def test_unread_signals_start_the_next_call_ahead_of_later_ones(box, timed, end)
     ] * 4
 
 
+def test_the_outcome_of_an_expected_error_passes_signals_on_although_its_worker_then_crashes(box, monkeypatch):
+    def code(_task, take):
+        take()
+        raise KeyError
+
+    monkeypatch.setattr("outbox_core.engine.settle.writer.leave_signals", lambda *_: None)
+    send(box.outbox, "directly", box.define(code, throws=(KeyError,)), range(2))
+    assert box.read() == [[0], [1]]
+
+
 def test_the_next_call_has_the_senders_arguments(box):
     def code(task, take, generation=0):
         take()
