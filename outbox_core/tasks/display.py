@@ -72,11 +72,16 @@ def hidden_in_task(effect: StoredEffect) -> list[str]:
         if step.value:
             hidden += hidden_in_step(step.name, step.value)
     for signal in effect.signals.values():
-        hidden += hidden_in_step(signal.name, f'{{"args": [{signal.value}]}}')
+        hidden += hidden_in_signal(signal.name, signal.value)
     for undo in effect.undos:
         if undo.result:
             hidden += hidden_in_step(undo.name, undo.result)
     return hidden
+
+
+def hidden_in_signal(name: object, value: str) -> list[str]:
+    """Like `hidden_in_step`, for a signal's value, which is plain JSON."""
+    return hidden_in_step(name, f'{{"args": [{value}]}}')
 
 
 def hidden_in_step(name: object, stored: object) -> list[str]:

@@ -21,7 +21,7 @@ from outbox_core.engine.workflows.steps import (
 )
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_step
-from outbox_core.tasks.display import STEP_SECRETS, hidden_in_step
+from outbox_core.tasks.display import STEP_SECRETS, hidden_in_signal, hidden_in_step
 from outbox_core.tasks.serialization import split_message
 from outbox_core.tasks.values.encoding import encode_result, require_result_size
 from outbox_core.workflows.numbers import StepNumbers
@@ -320,6 +320,6 @@ class StepTable:
     def secrets(self) -> list[str]:
         """Return the secrets that the finished steps have returned, or have received in signals."""
         steps = list(self.steps.values())
-        values = [(step.name, step.value) for step in steps if step.value]
-        values += [(one.name, f'{{"args": [{one.value}]}}') for one in map(self.workflow.signal_of, steps) if one]
-        return [secret for name, value in values for secret in hidden_in_step(name, value)]
+        returned = [hidden_in_step(step.name, step.value) for step in steps if step.value]
+        received = [hidden_in_signal(one.name, one.value) for one in map(self.workflow.signal_of, steps) if one]
+        return [secret for secrets in returned + received for secret in secrets]
