@@ -30,7 +30,7 @@ from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, current_step, running_attempts
 from outbox_core.tasks.sending.undos import require_undo
 from outbox_core.tasks.started import Call
-from outbox_core.tasks.task import calling_task, is_durable
+from outbox_core.tasks.task import EAGER_STEPS, calling_task, is_durable
 from outbox_core.tasks.values.hashing import NO_ARGUMENTS, Arguments, Given
 from outbox_core.workflows import calling, replies, transactions, waits
 from outbox_core.workflows.calls import given_by_signature
@@ -559,8 +559,10 @@ def _log_of(task: Any) -> StepLog | EagerLog:
         return _log_without_task(task)
     request = caller.request
     if request.is_eager:
-        log: EagerLog = vars(request).setdefault("_outbox_steps", EagerLog(task, request.id))
-        return log
+        logs: list[EagerLog] = vars(request).setdefault(EAGER_STEPS, [])
+        if not logs:
+            logs.append(EagerLog(task, request.id))
+        return logs[0]
     if attempt is None and not is_durable(caller):
         raise ConfigurationError(
             f"task {task.name} has steps, but the ordinary task {caller.name} has called it as a function; "

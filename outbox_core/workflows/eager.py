@@ -69,6 +69,12 @@ class EagerLog:
                 table.note_moved(list(table.in_document), ())  # There is no document that could become full.
             gate.leave(kind)
 
+    def raise_unawaited(self) -> None:
+        """Raise the error of the first started call that has failed, unless the task has awaited or revoked it."""
+        for key, is_revoked in self.table.open_calls.items():
+            if not is_revoked and (error := self.outcomes[key][1]):
+                raise error
+
     def before_work(self) -> None:
         """Refuse further work if the task has too many results."""
         self.table.require_results_fit()

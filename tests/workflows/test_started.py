@@ -177,6 +177,20 @@ def test_an_eager_workflow_runs_each_call_in_place(order):
     assert order.task.apply().get() == ("a", "b is down")
 
 
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_an_eager_workflow_raises_the_error_of_a_call_that_it_has_not_awaited(order, is_revoked):
+    def code(step):
+        calls = [step.start(what, order.job(what)) for what in "ab"]
+        if is_revoked:
+            calls[1].revoke()
+        return "done"
+
+    order.broken.add("b")
+    order.release(code)
+    result = order.task.apply()
+    assert (result.state, str(result.result)) == (("SUCCESS", "done") if is_revoked else ("FAILURE", "b is down"))
+
+
 def test_a_workflow_that_is_called_as_a_function_can_receive_its_calls(order):
     def first(task):
         return task.step.receive("first", [task.step.start("job", order.job(what)) for what in "ab"]).get()
