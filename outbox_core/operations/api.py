@@ -178,7 +178,8 @@ class OperatorMethods(Wiring):
     def run_now(self, effect_id: str, *, by: str, why: str) -> bool:
         """Make a pending effect due now, and audit that.
 
-        Returns False if it is already due, in another state, or a suspended task, which would only suspend again.
+        Returns False if it is already due, in another state, or a suspended task, which would only suspend again. It
+        also does if a worker would drop the effect, because its subscription was disabled, removed or changed.
         """
         return self._intervene(effect_id, by, why, cancel=False)
 

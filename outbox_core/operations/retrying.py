@@ -57,7 +57,7 @@ class Retry:
         request = self.request
         failed = [with_paged_steps(self.store, row) for row in rows if row.state == State.FAILED]
         tasks = [row for row in failed if row.is_task or row.is_match]
-        unfit = self._unsubscribed(failed) | self._unfit(tasks)
+        unfit = self.unsubscribed(failed) | self._unfit(tasks)
         reviews = {
             row.effect_id: RetryReview(self.store, row, request.despite, request.step_positions)
             for row in tasks
@@ -96,7 +96,7 @@ class Retry:
                 unfit[row.effect_id] = problem
         return unfit
 
-    def _unsubscribed(self, rows: Sequence[StoredEffect]) -> dict[str, str]:
+    def unsubscribed(self, rows: Sequence[StoredEffect]) -> dict[str, str]:
         """Return, by their ids, why a worker would drop some of this work instead of running it.
 
         Workers apply these rules in `subscriptions/launching.py` and `subscriptions/unsubscribed.py`.
@@ -162,6 +162,12 @@ def _no_longer_matches(subscription: Subscription, row: StoredEffect) -> bool:
     except ValueError:  # A damaged launch only fails again.
         return False
     return not launch.consume_marked and mismatch(subscription, launch.attributes) is not None
+
+
+def refuse_early_runs(tenant: Tenant, rows: Sequence[StoredEffect], request: OperatorRequest) -> SettleReport:
+    """Refuse the work that a worker would drop if it ran now. While it waits, its subscription can be restored."""
+    reasons = Retry(tenant, request, by_filter=False).unsubscribed(rows)
+    return SettleReport(failed=len(reasons), failures=reasons)
 
 
 def survey(

@@ -1,9 +1,11 @@
 """A retry refuses the work that would not run, and its dry run says so first."""
 
+from datetime import timedelta
+
 import pytest
 from celery import group
 
-from outbox_core import DefinitiveError, Match
+from outbox_core import DefinitiveError, Match, RetryLater
 from outbox_core.subscriptions.bots import Bot
 from outbox_core.testing import OutboxTest
 from tests.workflows.releases import OPERATOR, Service
@@ -81,6 +83,36 @@ def test_it_runs_once_the_subscription_is_enabled_again(kit, subscriber, target)
     assert kit.outbox.replay_letters(failure, **OPERATOR).settled == 1
     kit.drain_and_run_all()
     assert subscriber.attempts == 2
+
+
+@pytest.mark.parametrize("target", ["later_bot", "later_task"])
+def test_run_now_refuses_what_a_worker_would_drop(app, target):
+    attempts = []
+
+    def deliver(event):
+        attempts.append(event)
+        if len(attempts) == 1:
+            raise RetryLater(timedelta(hours=1))
+
+    bot = Bot(bot_id="later_bot", function=lambda *args, **_kwargs: deliver(args))
+    with OutboxTest(app=app, bots={"later_bot": bot}) as kit:
+        app.task(name="later_task")(deliver)
+        outbox = kit.outbox
+        outbox.subscribe("acme", "orders", target, types=["paid"], args_var="event")
+        outbox.publish("paid", {}, tenant="acme")
+        kit.run_for("1m")
+        outbox.disable_subscription("acme", "orders")
+        for dry_run in (True, False):
+            report = outbox.find_tasks(kind="all").change("run", **OPERATOR, dry_run=dry_run)
+            ((effect_id, reason),) = report.failures.items()
+            assert (report.settled, report.failed) == (0, 1)
+            assert "its subscription 'orders' is disabled" in reason
+        assert not outbox.run_now(effect_id, **OPERATOR)
+        kit.run_for("1m")
+        outbox.enable_subscription("acme", "orders")
+        assert outbox.find_tasks(kind="all").change("run", **OPERATOR).settled == 1
+        kit.run_for("1m")
+    assert len(attempts) == 2
 
 
 def test_a_stored_call_runs_although_its_subscription_no_longer_matches(kit, subscriber):
