@@ -106,7 +106,8 @@ class ActionPage(FormPage):
         action = self._action()
         verb, scope = [*self.given("do").rsplit("-", 1), ""][:2]
         counted = action.preview and self.count(("preview", self.request.query), partial(_preview, action))
-        preview, errors = counted or (None, None)
+        # A cached count has resolved an age, such as `since=1h`, a moment earlier.
+        action, preview, errors = counted or (action, None, None)
         about: dict[str, object] = {}
         detail = None
         if "id" in action.target and not delivery_of(action.target["id"]):
@@ -383,12 +384,15 @@ def _by_reason(failures: Mapping[str, str]) -> dict[str, list[str]]:
     return grouped
 
 
-def _preview(action: _Action) -> tuple[SettleReport | None, ErrorGroups | None]:
+def _preview(action: _Action) -> tuple[_Action, SettleReport | None, ErrorGroups | None]:
     report = action.preview() if action.preview else None
-    return report, action.errors(report.until) if action.errors and report and report.settled else None
+    return action, report, action.errors(report.until) if action.errors and report and report.settled else None
 
 
 def _summary(done: str, report: SettleReport, taken: str = "already retried or cancelled") -> str:
-    others = {taken: report.taken, "failed": report.failed}
-    counts = [f"{report.settled:,} {done}", *(f"{count:,} {what}" for what, count in others.items() if count)]
+    others = {"running and asked to stop": report.asked, taken: report.taken, "failed": report.failed}
+    counts = [
+        f"{report.settled - report.asked:,} {done}",
+        *(f"{count:,} {what}" for what, count in others.items() if count),
+    ]
     return f"{'' if report.ended else 'Stopped: '}{', '.join(counts)}."

@@ -25,11 +25,16 @@ def expect_colour(page, name):
 
 @pytest.mark.parametrize(
     ("query", "outcome"),
-    [("do=cancel-tasks&tag=user=42", "cancelled"), ("do=terminate-tasks&name=shop.first", "terminated")],
+    [
+        ("do=cancel-tasks&tag=user=42", "cancelled"),
+        ("do=terminate-tasks&name=shop.first", "terminated"),
+        ("do=cancel-tasks&name=shop.first&step=month&since=900d", "cancelled"),
+    ],
 )
 def test_the_counted_work_stops_although_it_has_moved_on(page, work, query, outcome):
     work.start("replace", "replace by another task", "chain")
     page.goto(f"/outbox/action?{query}")
+    page.reload()  # This shows the same count.
     expect(page.get_by_label("Reason")).to_be_visible()
     work.move_on()
     confirm(page, f"3 {outcome}.")

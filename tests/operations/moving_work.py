@@ -28,13 +28,15 @@ class MovingWork:
             self.done.append("refund")
 
         @task("shop.first")
-        def first(task, then=None, seconds=10):
+        def first(task, then=None, seconds=10, *, fails=False):
             if self.is_broken:
                 raise KeyError("broken")
-            if then:
+            if fails or (then and then["task"] != "celery.chain"):
                 task.step.add_undo("charge", refund.si(), on_failure=False)
             task.step.sleep("month", seconds)
             task.step.run("charge", self.charge, seconds)
+            if fails:
+                raise KeyError("declined")
             if then:
                 raise task.replace(app.signature(then))
 
@@ -57,6 +59,7 @@ class MovingWork:
             "replace twice": lambda: first(first(again, seconds=1)),
             "replace by another task": lambda: first(second()),
             "replace by a chain": lambda: first(second() | second()),
+            "failure": lambda: first(fails=True),
             "chain": lambda: first() | second() | second(),
             "long chain": lambda: first() | first(seconds=0) | first(seconds=0) | second(),
             "link": lambda: first().set(link=second()),

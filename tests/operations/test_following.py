@@ -1,6 +1,6 @@
 """A change applies to the work that it has counted, even if that has moved on or is running."""
 
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 
 import pytest
 from celery import chord
@@ -11,6 +11,7 @@ from tests.operations.moving_work import TAGS, MovingWork
 from tests.operations.rows import OPERATOR
 
 BY_NAME = {"name": "shop.first"}
+SECOND = timedelta(seconds=1)
 
 
 @pytest.fixture
@@ -20,6 +21,7 @@ def work(app, kit):
 
 def counted(work, action, **terms):
     """Count now, and return the function that makes the change."""
+    terms |= {name: work.outbox.store.maintenance.now() - terms[name] for name in terms.keys() & {"since", "until"}}
     query = work.outbox.find_tasks(*terms.pop("ids", ()), **terms)
     as_of = query.change(action, **OPERATOR, dry_run=True).until
     return lambda **options: query.change(action, **OPERATOR, as_of=as_of, **options)
@@ -68,7 +70,7 @@ def test_every_action_reaches_the_counted_work_or_says_that_it_has_not(work, act
     "way",
     [
         *("long chain", "link", "group in a chain", "chord", "chord in a chain", "chord of chords"),
-        *("replace twice", "replace by another task", "replace by a chain"),
+        *("replace twice", "replace by another task", "replace by a chain", "failure"),
     ],
 )
 def test_a_stop_follows_the_counted_work(work, action, terms, way):
@@ -79,7 +81,7 @@ def test_a_stop_follows_the_counted_work(work, action, terms, way):
     assert (bool(report.settled), report.failed, set(work.rest())) == (
         True,
         0,
-        {"refund"} if "replace" in way else set(),
+        {"refund"} if way in {"replace twice", "replace by another task", "failure"} else set(),
     )
     assert not list(work.outbox.find_tasks(state="waiting,scheduled,suspended"))
 
@@ -164,7 +166,7 @@ def test_the_body_of_a_chord_is_revoked_before_it_is_stored(work):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("way", ["chain", "replace by a chain"])
+@pytest.mark.parametrize("way", ["chain", "replace by a chain", "failure"])
 def test_work_that_moves_on_between_the_read_and_the_write_is_stopped(work, monkeypatch, way):
     work.start(way)
     original = TaskChanger.change
@@ -177,7 +179,7 @@ def test_work_that_moves_on_between_the_read_and_the_write_is_stopped(work, monk
 
     monkeypatch.setattr(TaskChanger, "change", late)
     work.outbox.find_tasks(**BY_NAME).change("cancel", **OPERATOR)
-    assert work.rest() == ["refund"] * (way != "chain")
+    assert work.rest() == ["refund"] * (way == "failure")
 
 
 @pytest.mark.long_variants
@@ -202,7 +204,8 @@ def test_a_cancellation_says_that_a_task_without_steps_runs_to_its_end(app, work
 
     (export.si() | work.second.si()).delay()
     (output,) = work.rest()
-    assert ("1 task cancelled" in output, output.count("without steps run to their end")) == (True, 1)
+    assert "0 tasks cancelled; 1 running and asked to stop" in output
+    assert output.count("without steps run to their end") == 1
 
 
 def test_chains_and_chords_are_followed_on_mongodb(mongo_harness, app, echo):
@@ -240,14 +243,45 @@ def test_a_cancellation_by_tag_says_that_later_calls_continue(work):
     assert (report.settled, ["called later continue (1)" in one for one in report.warnings]) == (1, [True])
 
 
-@pytest.mark.parametrize("terms", [{"step": "payment"}, {"state": "suspended"}], ids=["step", "state"])
+@pytest.mark.parametrize("terms", [{"step": "payment"}, {"state": "suspended"}, {"since": SECOND}], ids=min)
 def test_a_cancellation_leaves_a_call_that_has_come_to_match_since_the_count(app, work, terms):
     @app.task(name="shop.order", bind=True)
     def order(self):
         self.step.wait_for("payment")
 
     result = order.apply_async(countdown=60)
-    work.kit.advance("1s")
+    work.kit.advance("10s")
     cancel = counted(work, "cancel", **terms)
     work.kit.run_for("2m")
     assert (cancel().settled, str(work.outbox.task(result.id).task.state)) == (0, "suspended")
+
+
+@pytest.mark.long_variants
+@pytest.mark.parametrize(
+    "terms", [{"step": "month"}, {"state": "suspended"}, {"search": "shop.second"}, {"until": SECOND / 2}], ids=min
+)
+def test_a_cancellation_stops_a_counted_call_that_no_longer_matches(app, work, terms):
+    @app.task(name="shop.wait", bind=True)
+    def wait(self, _then):
+        self.step.sleep("month", 10)
+        raise self.replace(work.first.si(seconds=0).set(countdown=60))
+
+    wait.delay("shop.second")
+    work.kit.run_for("1s")
+    cancel = counted(work, "cancel", **terms)
+    work.move_on()
+    assert (cancel().settled, work.rest()) == (1, [])
+
+
+@pytest.mark.parametrize("calls", [0, 2, 3])
+def test_another_query_with_the_same_filter_and_time_stops_the_counted_calls(work, monkeypatch, calls):
+    monkeypatch.setattr("outbox_core.operations.tasks.counted._IDS_IN_VALUE", 2)
+    for _ in range(calls):
+        work.first.apply_async(kwargs={"seconds": 60}, countdown=5)
+    other = work.second.apply_async(countdown=600)
+    count = work.outbox.find_tasks(**BY_NAME, state="scheduled").change("cancel", **OPERATOR, dry_run=True)
+    as_of = datetime.fromisoformat(count.until.astimezone(timezone(timedelta(hours=2))).isoformat())
+    work.move_on()
+    assert work.outbox.find_tasks(name="shop.third").change("cancel", **OPERATOR, as_of=as_of).settled == 0
+    report = work.outbox.find_tasks(**BY_NAME, state="scheduled").change("cancel", **OPERATOR, as_of=as_of)
+    assert (count.settled, report.settled, work.outbox.task(other.id).task.state) == (calls, calls, "scheduled")

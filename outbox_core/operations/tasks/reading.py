@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from outbox_core.common.scanning import note_scanned
@@ -82,20 +82,30 @@ class TaskReader:
             return sum(map(len, self.pages(scan, SEARCHED_ROWS)))
         if scan.is_by_error and scan.error:
             return self.store.part(MongoSearch).count_tasks(scan)
-        count = 0
-        if narrowed := narrow(self.store.part(MongoSearch), scan, MAX_READ_SIZE):
-            count = len(narrowed.candidates)
+        search = self.store.part(MongoSearch)
+        return sum(search.count_tasks(part) for part in self._bounded(scan))
+
+    def effect_ids(self, scan: TaskScan) -> Iterator[str]:
+        """Yield the ids of the matches. A task that changes meanwhile may be repeated."""
+        if self.ids or self.search:
+            return (row.effect_id for rows in self.pages(scan, SEARCHED_ROWS) for row in rows)
+        return chain.from_iterable(map(self.store.part(MongoSearch).effect_ids, self._bounded(scan)))
+
+    def _bounded(self, scan: TaskScan) -> Iterator[TaskScan]:
+        """Yield consecutive parts of a scan, each of which one command can examine."""
+        search = self.store.part(MongoSearch)
+        if narrowed := narrow(search, scan, MAX_READ_SIZE):
+            yield from (batch for batch, _after in narrowed.batches(MAX_READ_SIZE))
             if narrowed.after is None:
-                return count
+                return
             scan = replace(scan, after=narrowed.after)
         while scan.states:
-            size, last = self.store.part(MongoSearch).extent(scan, MAX_READ_SIZE)
-            count += self.store.part(MongoSearch).count_tasks(_ending_at(scan, last))
+            size, last = search.extent(scan, MAX_READ_SIZE)
+            yield _ending_at(scan, last)
             note_scanned(size, "tasks", last)
             if last is None:
                 break
             scan = replace(scan, after=TaskPosition(last))
-        return count
 
     def pages(self, scan: TaskScan, size: int) -> Iterator[Sequence[StoredEffect]]:
         """Yield the matches, and an empty page after each command that found none."""

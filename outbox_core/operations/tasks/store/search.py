@@ -214,6 +214,16 @@ class MongoSearch:
         with pymongo.timeout(COUNT_S):
             return sum(_with_best_index(part, count) for part in scan.parts())
 
+    def effect_ids(self, scan: TaskScan) -> list[str]:
+        """Return the ids of the tasks that match, in the order of each part of the scan."""
+
+        def read(part: TaskScan) -> list[Any]:
+            found = self._database[EFFECTS].find(scan_filter(part), ["_id"], hint=scan_index(part))
+            return ids_of(found.sort(scan_order(part)))
+
+        with pymongo.timeout(COUNT_S):
+            return [str(effect_id) for part in scan.parts() for effect_id in _with_best_index(part, read)]
+
     def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
         """Return the tasks that match and have this id."""
         query = {**scan_filter(replace(scan, kinds=(TASK,))), "event_id": task_id}
