@@ -13,6 +13,8 @@ from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.workflows.paths import END
 from outbox_core.operations.explain.steps import describe_signals, unread_signals
 from outbox_core.operations.started_calls import acceptance_warnings
+from outbox_core.operations.tasks.lookup import by_tenant
+from outbox_core.operations.unsubscribed import unsubscribed
 from outbox_core.tasks.display import one_line
 
 if TYPE_CHECKING:
@@ -27,11 +29,20 @@ _FULLY_READ = 200
 
 
 def preview_acceptance(store: Store, pages: Iterable[Sequence[StoredEffect]]) -> SettleReport:
-    """Count the tasks as `settled`, with `warnings` that say what they will run and name their unread signals."""
+    """Count the tasks as `settled`, with `warnings` that say what they will run and name their unread signals.
+
+    The work that a worker would drop is counted as `failed` instead.
+    """
     count = 0
+    refused = SettleReport()
     lines: Counter[tuple[str, str]] = Counter()
     started_calls: dict[str, None] = {}
-    for tasks in pages:
+    for page in pages:
+        reasons: dict[str, str] = {}
+        for tenant_id, rows in by_tenant(page).items():
+            reasons |= unsubscribed(store.tenant(tenant_id), rows)
+        refused += SettleReport(failed=len(reasons), failures=reasons)
+        tasks = [row for row in page if row.effect_id not in reasons]
         started_calls |= dict.fromkeys(acceptance_warnings(tasks))
         for task in tasks:
             count += 1
@@ -47,7 +58,7 @@ def preview_acceptance(store: Store, pages: Iterable[Sequence[StoredEffect]]) ->
     if len(lines) > _LISTED:
         others = sum(calls for _, calls in lines.most_common()[_LISTED:])
         warnings.append(f"{others:,} more are at other places; narrow the selection to see what they will run")
-    return SettleReport(settled=count, warnings=(*warnings, *started_calls))
+    return refused + SettleReport(settled=count, warnings=(*warnings, *started_calls))
 
 
 def _next_run(task: StoredEffect) -> str:

@@ -10,25 +10,19 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.dead_letters import SettleReport
-from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.engine.model.revocations import applies
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.run.runnable import is_stored_call_expired
-from outbox_core.engine.store.effects_codec import decode_as_claimed
 from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal
 from outbox_core.engine.workflows.store.pages import lost_signal_pages, with_paged_steps
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.model import Event
-from outbox_core.events.store.log import MongoEventLog
-from outbox_core.events.subscriptions import Subscription, is_for_predecessor, mismatch
 from outbox_core.operations.acceptance import preview_acceptance
-from outbox_core.operations.deliveries import endpoint_of
 from outbox_core.operations.despite import RetryReview, despite_flags
 from outbox_core.operations.explain.steps import positions_from
 from outbox_core.operations.started_calls import restart_problem
 from outbox_core.operations.tasks.lookup import by_tenant
-from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.operations.unsubscribed import unsubscribed
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
@@ -38,10 +32,6 @@ if TYPE_CHECKING:
     from outbox_core.engine.store.store import Store, Tenant
 
 _LISTED = 10
-_DROPPED = "its subscription {sub_id!r} {change}, so a worker would drop it; {remedy}"
-_REMOVED = {"change": "was removed", "remedy": "cancel it, and backfill any subscription that should have its event"}
-_DISABLED = {"change": "is disabled", "remedy": "enable the subscription first, or cancel it"}
-_EDITED = {"change": "no longer matches its event", "remedy": "restore the subscription's terms first, or cancel it"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +47,7 @@ class Retry:
         request = self.request
         failed = [with_paged_steps(self.store, row) for row in rows if row.state == State.FAILED]
         tasks = [row for row in failed if row.is_task or row.is_match]
-        unfit = self.unsubscribed(failed) | self._unfit(tasks)
+        unfit = unsubscribed(self.store, failed, self._is_forgotten) | self._unfit(tasks)
         reviews = {
             row.effect_id: RetryReview(self.store, row, request.despite, request.step_positions)
             for row in tasks
@@ -96,44 +86,6 @@ class Retry:
                 unfit[row.effect_id] = problem
         return unfit
 
-    def unsubscribed(self, rows: Sequence[StoredEffect]) -> dict[str, str]:
-        """Return, by their ids, why a worker would drop some of this work instead of running it.
-
-        Workers apply these rules in `subscriptions/launching.py` and `subscriptions/unsubscribed.py`.
-        """
-        dependent = [row for row in rows if self._needs_subscription(row)]
-        if not dependent:
-            return {}
-        subscriptions = self.store.part(MongoSubscriptions).get({row.origin_sub_id for row in dependent})
-        webhooks = {key for key, one in subscriptions.items() if isinstance(one, Subscription) and endpoint_of(one)}
-        event_ids = {row.event_id for row in dependent if row.sub_id in webhooks}
-        events = self.store.part(MongoEventLog).get(event_ids) if event_ids else {}
-        now = self.store.part(MongoAdministeredEffects).estimated_now()
-        reasons = {}
-        for row in dependent:
-            subscription = subscriptions.get(row.origin_sub_id)
-            if isinstance(subscription, str):  # It cannot be read, so the work only fails again.
-                continue
-            event = events.get(row.event_id)
-            if subscription is None or (
-                row.sub_id in webhooks
-                and is_for_predecessor(subscription, row, event if isinstance(event, Event) else None, now)
-            ):
-                reasons[row.effect_id] = _DROPPED.format(sub_id=row.origin_sub_id, **_REMOVED)
-            elif subscription.declared and not row.is_task:
-                continue
-            elif not subscription.enabled:
-                reasons[row.effect_id] = _DROPPED.format(sub_id=row.origin_sub_id, **_DISABLED)
-            elif not row.is_task and _no_longer_matches(subscription, row):
-                reasons[row.effect_id] = _DROPPED.format(sub_id=row.origin_sub_id, **_EDITED)
-        return reasons
-
-    def _needs_subscription(self, row: StoredEffect) -> bool:
-        """A workflow that has stored a step is finished even without its subscription."""
-        if not row.is_task:
-            return row.kind == LAUNCH
-        return bool(row.origin and row.origin.dependent) and all(map(self._is_forgotten, row.steps))
-
     def _is_forgotten(self, position: str) -> bool:
         """Return whether the request would forget the step at a position."""
         positions = self.request.step_positions
@@ -156,17 +108,9 @@ class Retry:
         }
 
 
-def _no_longer_matches(subscription: Subscription, row: StoredEffect) -> bool:
-    try:
-        launch = decode_as_claimed(row)
-    except ValueError:  # A damaged launch only fails again.
-        return False
-    return not launch.consume_marked and mismatch(subscription, launch.attributes) is not None
-
-
-def refuse_early_runs(tenant: Tenant, rows: Sequence[StoredEffect], request: OperatorRequest) -> SettleReport:
+def refuse_early_runs(tenant: Tenant, rows: Sequence[StoredEffect], _request: OperatorRequest) -> SettleReport:
     """Refuse the work that a worker would drop if it ran now. While it waits, its subscription can be restored."""
-    reasons = Retry(tenant, request, by_filter=False).unsubscribed(rows)
+    reasons = unsubscribed(tenant, rows)
     return SettleReport(failed=len(reasons), failures=reasons)
 
 

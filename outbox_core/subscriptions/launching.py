@@ -62,7 +62,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.model import Event, event_argument
 from outbox_core.events.store.log import MongoEventLog
-from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, is_for_predecessor, mismatch
+from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, is_for_predecessor
 from outbox_core.events.transaction import claim_transaction, commit_outcome
 from outbox_core.subscriptions.backfill import awaits_bots_place, move_to_bots_place, next_placement
 from outbox_core.subscriptions.bots import Run, launch_arguments
@@ -70,6 +70,7 @@ from outbox_core.subscriptions.endpoints import EndpointGoneError, EndpointHolds
 from outbox_core.subscriptions.matching import placement_of
 from outbox_core.subscriptions.store.group import MongoGroup
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.subscriptions.unsubscribed import drop_reason
 from outbox_core.subscriptions.webhooks import (
     pause_gone_endpoint,
     postpone_delivery,
@@ -345,10 +346,7 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
 
 
 def _current_subscription(runtime: Runtime, job: EventJob) -> Subscription | Outcome:
-    """Return the current subscription, or the effect's outcome if it must not run now.
-
-    An effect that has consumed its labels still runs after the match terms change.
-    """
+    """Return the current subscription, or the effect's outcome if it must not run now."""
     effect, context = job.effect, job.context
     if context.is_paused(effect):
         return Paused()
@@ -362,16 +360,8 @@ def _current_subscription(runtime: Runtime, job: EventJob) -> Subscription | Out
     bots = (runtime.bots.get(name) for name in (effect.bot_id, subscription.bot_id))
     if is_inherited and any(bot and bot.sends_webhooks for bot in bots):
         return Dropped(DropReason.SUBSCRIPTION_NOT_FOUND)
-    # The stored launches of a declared subscription run, whatever has become of it.
-    return subscription if subscription.declared else _if_still_wanted(effect, subscription)
-
-
-def _if_still_wanted(effect: Effect, subscription: Subscription) -> Subscription | Dropped:
-    if not subscription.enabled:
-        return Dropped(DropReason.SUBSCRIPTION_DISABLED)
-    if not effect.consume_marked and mismatch(subscription, effect.attributes) is not None:
-        return Dropped(DropReason.SUBSCRIPTION_EDITED)
-    return subscription
+    reason = drop_reason(subscription, effect)
+    return Dropped(reason) if reason else subscription
 
 
 def missing_event(job: EventJob) -> Failed | None:

@@ -17,6 +17,7 @@ from outbox_core.engine.model.repeats import LaunchName
 from outbox_core.engine.pauses.scopes import PAUSE_COPY_AGE, Scope, holds
 from outbox_core.errors import AccessDeniedError, UnstorableRowError
 from outbox_core.events.store.log import MongoEventLog
+from outbox_core.events.subscriptions import Subscription, mismatch
 from outbox_core.subscriptions.store.group import MongoGroup
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
 
@@ -24,13 +25,29 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.engine.model.effect import Origin, StoredCall
+    from outbox_core.engine.model.effect import Effect, Origin, StoredCall
     from outbox_core.engine.model.job import Finished, Job
     from outbox_core.engine.store.store import Group, Stores
-    from outbox_core.events.subscriptions import Subscription
 
 UNSUBSCRIBED = (DropReason.SUBSCRIPTION_DISABLED, DropReason.SUBSCRIPTION_NOT_FOUND)
 """The outcomes of the launches that a backfill replaces."""
+
+
+def drop_reason(subscription: Subscription | str | None, launch: Effect | None = None) -> DropReason | None:
+    """Return why a subscription no longer wants a launch, or its stored calls if no launch is given.
+
+    A declared subscription keeps its launches even if it was disabled or changed. A launch that has consumed its labels
+    still runs after the match terms change. An unreadable subscription, which is given as its error, drops nothing.
+    """
+    if subscription is None:
+        return DropReason.SUBSCRIPTION_NOT_FOUND
+    if isinstance(subscription, str) or (launch and subscription.declared):
+        return None
+    if not subscription.enabled:
+        return DropReason.SUBSCRIPTION_DISABLED
+    if launch and not launch.consume_marked and mismatch(subscription, launch.attributes) is not None:
+        return DropReason.SUBSCRIPTION_EDITED
+    return None
 
 
 def apply_subscriptions(
@@ -60,11 +77,11 @@ def apply_subscriptions(
 def _current_call(job: Job, subscription: Subscription | str | None) -> StoredCall:
     call = cast("StoredCall", job.effect.call)
     origin = cast("Origin", call.origin)
-    if isinstance(subscription, str):
-        return call
-    if subscription is None or not subscription.enabled:
+    if drop_reason(subscription):
         must_finish = call.workflow and call.workflow.steps
         return replace(call, revoked=True) if origin.dependent and not must_finish else call
+    if not isinstance(subscription, Subscription):
+        return call
     is_open = origin.provisional and not (origin.shared or call.retries) and subscription.bot_id == job.effect.bot_id
     return replace(call, vars=copy_json(subscription.vars)) if is_open else call
 

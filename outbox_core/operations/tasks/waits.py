@@ -21,6 +21,7 @@ from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import waiting_step
 from outbox_core.operations.replay import with_retries
+from outbox_core.operations.retrying import refuse_early_runs
 from outbox_core.operations.started_calls import acceptance_warnings
 from outbox_core.operations.tasks.changes import run_now
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.store.store import Store
+    from outbox_core.engine.store.store import Store, Tenant
     from outbox_core.subscriptions.runtime import Runtime
 
 _MOVED_ON = "it has run since it was selected, and may be in another wait; look at it again"
@@ -123,22 +124,29 @@ class Accepter:
 
     def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
         """Change a page. A task that has passed its wait since it was selected is `taken`."""
-        wanted = [row for row in rows if self._is_in_selected_wait(row)]
+        wanted: list[StoredEffect] = []
         changed: set[str] = set()
-        for tenant_id, of_tenant in by_tenant(wanted).items():
-            changed |= self._change_in(tenant_id, of_tenant)
+        refused = SettleReport()
+        for tenant_id, of_tenant in by_tenant(list(filter(self._is_in_selected_wait, rows))).items():
+            tenant = self._store.tenant(tenant_id)
+            report = with_retries(self._runtime, partial(refuse_early_runs, tenant, of_tenant, self._request))
+            fit = [row for row in of_tenant if row.effect_id not in report.failures]
+            changed |= self._change_in(tenant, fit)
+            wanted += fit
+            refused += report
         missed = {row.effect_id: _wait_of(row) for row in wanted if row.version and row.effect_id not in changed}
         for row in rows:
             self._missed.pop(row.effect_id, None)
         self._missed |= missed
         warnings = acceptance_warnings(row for row in wanted if row.effect_id in changed)
-        return SettleReport(settled=len(changed), taken=len(rows) - len(changed) - len(missed), warnings=warnings)
+        taken = len(rows) - len(changed) - len(missed) - refused.failed
+        return refused + SettleReport(settled=len(changed), taken=taken, warnings=warnings)
 
     def _is_in_selected_wait(self, row: StoredEffect) -> bool:
         return row.is_unfinished and self._missed.get(row.effect_id, _wait_of(row)) == _wait_of(row)
 
-    def _change_in(self, tenant_id: str, rows: Sequence[StoredEffect]) -> frozenset[str]:
-        run = partial(run_now, self._store.tenant(tenant_id), self._runtime)
+    def _change_in(self, tenant: Tenant, rows: Sequence[StoredEffect]) -> frozenset[str]:
+        run = partial(run_now, tenant, self._runtime)
         accepted = run([row for row in rows if row.version], self._request)
         return accepted | run([row for row in rows if not row.version], replace(self._request, accept_changes=False))
 
