@@ -8,16 +8,17 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.dead_letters import SettleReport
-from outbox_core.engine.workflows.steps import require_name
+from outbox_core.engine.workflows.steps import CALLERS_UNDO, require_name
 from outbox_core.engine.workflows.store.after_error import done_after_error, failed_calls
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Sequence
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.model.stored_entries import StepEntry
     from outbox_core.engine.store.store import Tenant
 
 _LISTED = 10
@@ -78,6 +79,8 @@ class RetryReview:
 
     def report(self) -> SettleReport:
         """Return the refusal, or else the warnings with which the retry proceeds. It counts no task as `settled`."""
+        if problem := self.undone_call:
+            return SettleReport(failed=1, failures={self._task.effect_id: problem})
         if missing := self.missing:
             reason = f"{self.problem}; if a retry is still safe, add {despite_flags(missing)}"
             return SettleReport(failed=1, failures={self._task.effect_id: reason}, needs_despite=missing)
@@ -86,23 +89,42 @@ class RetryReview:
             f"that this is safe, add {despite_flags(found.steps)}"
             for found in self._open
         )
-        return SettleReport(warnings=tuple(dict.fromkeys((*warnings, *self._partly_undone()))))
+        return SettleReport(warnings=tuple(dict.fromkeys(warnings)))
 
-    def _partly_undone(self) -> Iterator[str]:
-        """Warn of each failed call of which only some tasks were undone. If all were, a retry makes a new call."""
-        undone = {one.task_id for one in self._tasks[1:] if one.undone_by}
-        for caller in self._tasks if undone else ():
+    @property
+    def undone_call(self) -> str:
+        """Why the retry is refused whatever `despite` names, or "".
+
+        A worker would raise a new error from a call that cannot continue, which the workflow might take for the call's.
+        """
+        for caller in self._tasks if any(one.undone_by for one in self._tasks[1:]) else ():
             for call in () if caller.undone_by else caller.still_set_aside:
-                if undone.isdisjoint(call.children):
-                    continue
-                if not all(one.undone_by for one in self._store.effects.relatives(call.children)):
-                    yield (
-                        f"in step {call.name!r}, a call of {caller.name} has called a task that was undone and cannot "
-                        "run again, so a plain retry fails again; retry it from an earlier step, or from the start"
+                if call.children and _is_ended_by_undo(self._store, call):
+                    return (
+                        f"in step {call.name!r}, {self._subject(caller)} has called a task that was undone and cannot "
+                        "run again; retry it with --from-start, or with --from-step at an earlier step, or cancel it"
                     )
+        return ""
 
     def _subject(self, task: StoredEffect) -> str:
         return "it" if task.effect_id == self._task.effect_id else f"its called task {task.name} ({task.task_id})"
+
+
+def _is_ended_by_undo(store: Tenant, call: StepEntry) -> bool:
+    """Return whether a failed call has an undone task, and `restart_call` would not make a new call in its place."""
+    called = store.effects.relatives(call.children)
+    if called and all(one.undone_by for one in called):
+        chord = store.effects.chord(call.chord_id)
+        has_succeeded = chord is not None and any(part.succeeded for part in chord.parts.values())
+        return has_succeeded or any(undo.name == CALLERS_UNDO for one in called for undo in one.undos)
+    seen = set(call.children)
+    while not any(one.undone_by for one in called):
+        ids = {task_id for one in called for task_id in one.replaced_by} - seen
+        if not ids:
+            return False
+        seen |= ids
+        called = store.effects.relatives(sorted(ids))
+    return True
 
 
 def _as_shown(name: str) -> str:

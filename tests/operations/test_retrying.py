@@ -85,8 +85,10 @@ def test_it_runs_once_the_subscription_is_enabled_again(kit, subscriber, target)
     assert subscriber.attempts == 2
 
 
+@pytest.mark.parametrize("accept_changes", [False, True])
 @pytest.mark.parametrize("target", ["later_bot", "later_task"])
-def test_run_now_refuses_what_a_worker_would_drop(app, target):
+def test_run_now_refuses_what_a_worker_would_drop(app, target, accept_changes):
+    options = {**OPERATOR, "accept_changes": accept_changes}
     attempts = []
 
     def deliver(event):
@@ -103,16 +105,27 @@ def test_run_now_refuses_what_a_worker_would_drop(app, target):
         kit.run_for("1m")
         outbox.disable_subscription("acme", "orders")
         for dry_run in (True, False):
-            report = outbox.find_tasks(kind="all").change("run", **OPERATOR, dry_run=dry_run)
+            report = outbox.find_tasks(kind="all").change("run", **options, dry_run=dry_run)
             ((effect_id, reason),) = report.failures.items()
             assert (report.settled, report.failed) == (0, 1)
             assert "its subscription 'orders' is disabled" in reason
         assert not outbox.run_now(effect_id, **OPERATOR)
         kit.run_for("1m")
         outbox.enable_subscription("acme", "orders")
-        assert outbox.find_tasks(kind="all").change("run", **OPERATOR).settled == 1
+        assert outbox.find_tasks(kind="all").change("run", **options).settled == 1
         kit.run_for("1m")
     assert len(attempts) == 2
+
+
+def test_a_workflow_that_has_begun_accepts_changes_without_its_subscription(app, kit):
+    app.task(name="flow", bind=True)(lambda self, **_: (self.step.run("first", int), self.step.wait_for("courier")))
+    kit.outbox.subscribe("acme", "orders", "flow", types=["paid"], args_var="event")
+    kit.outbox.publish("paid", {}, tenant="acme")
+    kit.run_for("1m")
+    kit.outbox.disable_subscription("acme", "orders")
+    for dry_run in (True, False):
+        report = kit.outbox.find_tasks(name="flow").change("run", **OPERATOR, accept_changes=True, dry_run=dry_run)
+        assert (report.settled, report.failed) == (1, 0)
 
 
 def test_a_stored_call_runs_although_its_subscription_no_longer_matches(kit, subscriber):
@@ -175,22 +188,63 @@ def test_a_count_leaves_out_an_undone_workflow(flows, cli):
         assert "it was undone, so it cannot run again" in output
 
 
-@pytest.mark.parametrize("flows", ["memory"], indirect=True)
-@pytest.mark.parametrize("others", [0, 1])
-def test_a_count_warns_if_a_called_group_cannot_run_again_because_a_part_was_undone(flows, others):
+def fail_caller(flows, shape):
+    """Fail the task "caller" with an undone workflow in its call, then fix that workflow. Return the fallbacks."""
     service = Service(flows)
     release_undone(service)
-    members = [service.task.s(), *[flows._task("other", lambda _task: None).s()] * others]
-    flows._task("caller", lambda task: task.step.call("order", group(members))).apply_async(task_id="caller")
+    fallbacks = []
+    both = group(service.task.s(), flows._task("other", lambda _task: None).s())
+    calls = {
+        "alone": group([service.task.s()]),
+        "nested alone": flows._task("single", lambda task: task.step.call("inner", service.task.s())).s(),
+        "group": both,
+        "chain": flows.value.si(1) | service.task.si(),
+        "nested": flows._task("middle", lambda task: task.step.call("inner", both)).s(),
+        "replaced": flows._task("replaced", lambda task: task.replace(both)).s(),
+        "given undo": service.task.s().set(undo=flows.value.si("release")),
+    }
+
+    def caller(task):
+        task.step.run("reserve", int)
+        try:
+            task.step.call("order", calls[shape])
+        except KeyError:
+            raise
+        except Exception as error:  # noqa: BLE001 - as in an application
+            fallbacks.append(error)
+
+    flows._task("caller", caller).apply_async(task_id="caller")
     flows.work()
     service.release(lambda _: None)
-    query = service.outbox.find_tasks("caller")
-    warnings = query.change("retry", **OPERATOR, dry_run=True).warnings
-    assert ["has called a task that was undone" in one for one in warnings] == [True] * others
-    query.change("retry", **OPERATOR)
+    return fallbacks
+
+
+@pytest.mark.parametrize("flows", ["memory"], indirect=True)
+@pytest.mark.parametrize("shape", ["alone", "nested alone"])
+def test_a_call_that_was_wholly_undone_is_made_again(flows, shape):
+    fail_caller(flows, shape)
+    query = flows.app.outbox.find_tasks("caller")
+    assert [query.change("retry", **OPERATOR, dry_run=one).settled for one in (True, False)] == [1, 1]
     flows.work()
-    assert service.outbox.task("caller").task.state == ("failed" if others else "succeeded")
-    if others:
-        query.change("retry", **OPERATOR, from_start=True)
-        flows.work()
-        assert service.outbox.task("caller").task.state == "succeeded"
+    assert flows.app.outbox.task("caller").task.state == "succeeded"
+
+
+@pytest.mark.parametrize("flows", ["memory"], indirect=True)
+@pytest.mark.parametrize("restart", [{"from_start": True}, {"from_step": "reserve"}], ids=["start", "step"])
+@pytest.mark.parametrize("shape", ["group", "chain", "nested", "replaced", "given undo"])
+def test_a_call_that_an_undo_has_ended_can_only_be_restarted(flows, shape, restart):
+    fallbacks = fail_caller(flows, shape)
+    outbox = flows.app.outbox
+    query = outbox.find_tasks("caller")
+    reports = [query.change("retry", **OPERATOR, dry_run=one) for one in (True, False)]
+    flows.work()
+    assert (outbox.task("caller").task.state, fallbacks) == ("failed", [])
+    for report in reports:
+        assert (report.settled, report.failed) == (0, 1)
+        (reason,) = report.failures.values()
+        assert "was undone" in reason
+        assert "--from-step" in reason
+    assert reason in outbox.task("caller").explanation.reasons
+    assert query.change("retry", **OPERATOR, **restart).settled == 1
+    flows.work()
+    assert (outbox.task("caller").task.state, fallbacks) == ("succeeded", [])

@@ -164,6 +164,9 @@ def _held_reasons(context: ExplainContext, effect: StoredEffect, wait: WaitSumma
 
 def _refusal_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     review = RetryReview(context.store, effect)
+    if problem := review.undone_call:
+        yield problem
+        return
     options = [despite_flags(review.missing)] if review.missing else []
     if review.missing:
         yield f"a retry needs --despite, because {review.problem}"
