@@ -61,12 +61,12 @@ class OperatorMethods(Wiring):
         overview = replace(self.stored_metrics.read(top, backlog=backlog), relay=self.relay_backlog())
         if not backlog:
             overview = overview.without(*BACKLOG_FIGURES)
+        if self._has_store:  # It replaces the alarms, so it precedes those of PostgreSQL.
+            overview = with_tasks_demand(overview, self.store, self.runtime, top)
         if others:
             overview = with_postgres_consumers(overview, self.postgres.metrics, top)
         elif not self.is_lifecycle_known:
             overview = overview.without(*CONSUMER_FIGURES)
-        if self._has_store:
-            overview = with_tasks_demand(overview, self.store, self.runtime)
         return with_upkeep_demand(overview)
 
     def relay_backlog(self) -> RelayBacklog | None:

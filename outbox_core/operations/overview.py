@@ -49,14 +49,14 @@ def with_postgres_consumers(overview: Overview, metrics: MetricsStore, top: int)
         return overview.without(*CONSUMER_FIGURES)
 
 
-def with_tasks_demand(overview: Overview, store: Store, runtime: Runtime) -> Overview:
+def with_tasks_demand(overview: Overview, store: Store, runtime: Runtime, top: int) -> Overview:
     """Add the health of schedules and the processes that work could use, and label the default queue "".
 
     The alarms of holds that have ended are left out.
     """
     now = overview.now
     with suppress(OutboxError):  # The alarms are then shown as they were reported.
-        overview = without_ended_holds(overview, store)
+        overview = without_ended_holds(overview, store, top)
     default_queue = cache(partial(only_default_queue, store.workers))
     overview = with_figure(overview, "due", partial(_labelled, overview.due, default_queue))
     overview = with_figure(overview, "wanted", lambda: dict(wanted_processes(store, runtime, now, default_queue())))

@@ -23,23 +23,21 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.store.store import Store
     from outbox_core.operations.tasks.summary import TaskSummary
-    from outbox_core.telemetry.metrics import ActiveAlarm, Overview
+    from outbox_core.telemetry.metrics import Overview
 
 
-def without_ended_holds(overview: Overview, store: Store) -> Overview:
-    """Leave out each alarm about a held call, if no call of that task is held any more. May raise TransientError."""
-    is_held = cache(lambda name: _may_have_held(store, name, overview.now))
+def without_ended_holds(overview: Overview, store: Store, top: int) -> Overview:
+    """Leave out each alarm about a held call, if no call of that task is held any more. May raise TransientError.
 
-    def has_ended(alarm: ActiveAlarm) -> bool:
-        is_about_hold = alarm.target is not None and alarm.target.kind is TargetKind.HELD_TASK
-        return is_about_hold and not is_held(alarm.subject.partition(":")[2])
-
-    active = [one for one in overview.conditions if not has_ended(one)]
-    if len(active) == len(overview.conditions):
+    The overview lists only the first `top` alarms, so they are read again without those that have ended.
+    """
+    if Alarm.FAILED_CHECK.value not in overview.alarms:
         return overview
-    counts = dict(overview.alarms)
-    counts[Alarm.FAILED_CHECK.value] -= len(overview.conditions) - len(active)
-    return replace(overview, conditions=active, alarms={alarm: count for alarm, count in counts.items() if count})
+    metrics = store.part(MongoMetricsStore)
+    is_held = cache(lambda name: _may_have_held(store, name, overview.now))
+    holds = metrics.alarm_subjects(Alarm.FAILED_CHECK.value, TargetKind.HELD_TASK)
+    alarms, conditions = metrics.alarms(top, [subject for subject in holds if not is_held(subject.partition(":")[2])])
+    return replace(overview, alarms=alarms, conditions=conditions)
 
 
 def changed_workflows(store: Store, summary: TaskSummary) -> list[str]:

@@ -26,7 +26,7 @@ from outbox_core.engine.store.due_queues import distinct_values
 from outbox_core.engine.store.joins import aggregate_given
 from outbox_core.engine.store.polling import SCHEDULES
 from outbox_core.engine.store.transitions_codec import FIRST_DATE, NOW, before_now
-from outbox_core.engine.telemetry.meters import REST
+from outbox_core.engine.telemetry.meters import REST, Alarm, TargetKind
 from outbox_core.errors import TransientError
 from outbox_core.observers.consumers import LetterState
 from outbox_core.observers.store.codec import LETTERS, OUTBOX, SEQUENCES
@@ -71,6 +71,7 @@ if TYPE_CHECKING:
 
 _K = TypeVar("_K")
 _IS_OVERDUE = {"$match": {"$expr": {"$and": [{"$gte": ["$due", FIRST_DATE]}, {"$lte": ["$due", NOW]}]}}}
+_ACTIVE_ALARM = {"$expr": {"$gt": ["$last_at", before_now(ALARM_ACTIVE_FOR)]}}
 _READ_S = 60.0
 _MAX_READ = 20_000
 """Maximum number of undrained tenants, and of consumers, per read."""
@@ -126,10 +127,27 @@ class MongoMetricsStore(MongoMeters):
         with translated(), pymongo.timeout(_READ_S):
             return counter.count()
 
-    def alarm_subjects(self, alarm: str) -> set[str]:
-        active = {"alarm": alarm, "$expr": {"$gt": ["$last_at", before_now(ALARM_ACTIVE_FOR)]}}
+    def alarm_subjects(self, alarm: str, about: TargetKind | None = None) -> set[str]:
+        active = {"alarm": alarm, **_ACTIVE_ALARM, **({"target.kind": about.value} if about else {})}
         with translated():
             return {str(one.get("subject")) for one in self._of("alarms").find(active, ["subject"], hint="alarm_ttl")}
+
+    def alarms(self, top: int, ended_checks: Sequence[str] = ()) -> tuple[dict[str, int], Sequence[ActiveAlarm]]:
+        """Return the number of active conditions per alarm and the first `top` of each, except for some checks."""
+        output = {"subject": "$subject", "text": "$text", "since": "$first_at", "target": "$target"}
+        first = {"$topN": {"n": top, "sortBy": {"first_at": 1, "_id": 1}, "output": output}}
+        ended = {"alarm": Alarm.FAILED_CHECK.value, "subject": {"$in": ended_checks}}
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {**_ACTIVE_ALARM, "$nor": [ended]}},
+            {"$group": {"_id": "$alarm", "conditions": {"$sum": 1}, "first": first}},
+            {"$sort": {"_id": 1}},
+        ]
+        with translated():
+            found = list(self._of("alarms").aggregate(pipeline, hint="alarm_ttl"))
+        active = [
+            active_alarm_of(str(one["_id"]), stored, target_of(stored)) for one in found for stored in one["first"]
+        ]
+        return {str(one["_id"]): one["conditions"] for one in found}, active
 
     def read(self, top: int, *, backlog: bool = True) -> Overview:
         try:
@@ -153,7 +171,7 @@ class MongoMetricsStore(MongoMeters):
             undrained, oldest_undrained = self._undrained(paused)
             consumers = self._consumers()
             dead = list(self._dead())
-            alarms, conditions = self._alarms(top)
+            alarms, conditions = self.alarms(top)
             now = server_now(self._database)
             overview = Overview(
                 now=now,
@@ -366,22 +384,6 @@ class MongoMetricsStore(MongoMeters):
             one["_id"]: sequence_or_zero(one.get("last_sequence")) for one in counters.batch_size(len(tenants) + 1)
         }
         return [progress_of(document, heads.get(document["tenant_id"], 0)) for document in documents]
-
-    def _alarms(self, top: int) -> tuple[dict[str, int], Sequence[ActiveAlarm]]:
-        """Return the number of active conditions per alarm and the first `top` of each."""
-        since = before_now(ALARM_ACTIVE_FOR)
-        output = {"subject": "$subject", "text": "$text", "since": "$first_at", "target": "$target"}
-        first = {"$topN": {"n": top, "sortBy": {"first_at": 1, "_id": 1}, "output": output}}
-        pipeline: list[dict[str, Any]] = [
-            {"$match": {"$expr": {"$gt": ["$last_at", since]}}},
-            {"$group": {"_id": "$alarm", "conditions": {"$sum": 1}, "first": first}},
-            {"$sort": {"_id": 1}},
-        ]
-        found = list(self._of("alarms").aggregate(pipeline, hint="alarm_ttl"))
-        active = [
-            active_alarm_of(str(one["_id"]), stored, target_of(stored)) for one in found for stored in one["first"]
-        ]
-        return {str(one["_id"]): one["conditions"] for one in found}, active
 
 
 def _held_endpoint_queues(database: Database[dict[str, Any]]) -> list[str]:
