@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.engine.telemetry.labels import without_ids
 from outbox_core.engine.telemetry.meters import REST
-from outbox_core.engine.telemetry.task_runs import MAX_SERIES, OF_WORKFLOWS, By, WorkflowMetrics
+from outbox_core.engine.telemetry.task_runs import MAX_SERIES, By, WorkflowMetrics
 from outbox_core.operations.metrics.store.workflows import MongoWorkflowCounts
 from outbox_core.operations.tasks.summary import EXPORT_BUDGET
-from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -24,14 +23,17 @@ _K = TypeVar("_K")
 MAX_STEP_LABELS = 20
 """How many steps of one task and kind get their own label. Ids that are only letters are not recognized as such."""
 
-PLAIN_BACKLOG = 10_000
-"""A task with more calls than this is not read, unless it is known to be a workflow."""
+BACKLOG = 10_000
+"""A task with more calls than this is read by itself, so that it cannot use up the budget of the others."""
 
 
 def workflow_metrics(store: Store, tasks: TaskMetrics, now: datetime) -> WorkflowMetrics:
     """Read the figures as of the server time `now`."""
     counts = store.part(MongoWorkflowCounts)
-    windows = counts.calls(_plain_backlogs(tasks), MAX_STEP_LABELS + 1, EXPORT_BUDGET)
+    sizes = {series.key: sum(states.values()) for series, states in tasks.stored.items() if series.by is By.NAME}
+    # The counts have shared one budget among the names. The margin is for the calls that were made since.
+    backlogs = {name: size + BACKLOG for name, size in sizes.items() if size > BACKLOG}
+    windows = counts.calls(backlogs, MAX_STEP_LABELS + 1, EXPORT_BUDGET)
     names = sorted({one.name for one in windows if one.waits or one.held or one.unread})
     labels = {name: name for name in names[:MAX_SERIES]}
     waits: dict[tuple[str, str, str], timedelta] = {}
@@ -52,18 +54,6 @@ def workflow_metrics(store: Store, tasks: TaskMetrics, now: datetime) -> Workflo
             if one.sent_at:
                 _keep_longest(ages, key, now - one.sent_at)
     return WorkflowMetrics(waits=waits, held=+held, unread=+unread, unread_ages=ages)
-
-
-def _plain_backlogs(tasks: TaskMetrics) -> list[str]:
-    """Return the tasks with many calls, of which none is suspended or has ever ended as a workflow."""
-    workflows = {series.key for series in tasks.runs if series.by in OF_WORKFLOWS}
-    return [
-        series.key
-        for series, states in tasks.stored.items()
-        if series.by is By.NAME
-        and sum(states.values()) > PLAIN_BACKLOG
-        and not (states.get(TaskState.SUSPENDED) or series.key in workflows)
-    ]
 
 
 def _keep_longest(ages: dict[_K, timedelta], key: _K, age: timedelta) -> None:

@@ -199,6 +199,30 @@ def test_a_workflow_counts_as_held_until_a_run_returns_to_its_wait(flows):
     assert read(flows, HELD) == {}
 
 
+def test_the_alarms_of_ended_holds_are_neither_counted_nor_listed_beyond_the_top(app):
+    outbox = app.outbox
+    outbox.runtime.checks.on_failure = outbox.runtime.meters.failed_check  # As in a worker.
+    waits = dict.fromkeys(("cart", "order", "refund"), "courier")
+
+    def run():
+        outbox.find_tasks(*waits).change("run", **OPERATOR)
+        outbox.run_slice("default")
+        outbox.flush_meters()
+        overview = outbox.overview(top=1)
+        return overview.alarms, [one.subject for one in overview.conditions]
+
+    for name in waits:
+        task = app.task(name=name, bind=True)(lambda self: self.step.wait_for(waits[self.name]))
+        task.apply_async(task_id=name)
+    outbox.run_slice("default")
+    waits.update(dict.fromkeys(waits, "changed"))
+    assert run() == ({"failed_check": 3}, ["workflow-changed:cart"])
+    waits.update(cart="courier", order="courier")
+    assert run() == ({"failed_check": 1}, ["workflow-changed:refund"])
+    waits.update(refund="courier")
+    assert run() == ({}, [])
+
+
 @pytest.mark.parametrize("has_started", [True, False])
 def test_signals_count_in_windows_and_lines_until_they_are_read(flows, monkeypatch, has_started):
     limit_window(monkeypatch, 2)
@@ -282,13 +306,24 @@ def test_signals_that_a_step_of_an_older_release_has_taken_or_that_nobody_can_re
     assert metric(outbox, UNREAD) == {"shop.ship window": 2}
 
 
-def test_a_backlog_is_read_only_if_its_task_is_a_workflow(outbox, put, monkeypatch):
-    monkeypatch.setattr(workflows, "PLAIN_BACKLOG", 1)
-    for number in range(2):
+def test_a_signal_counts_while_its_call_waits_in_a_backlog(flows, monkeypatch):
+    monkeypatch.setattr(workflows, "BACKLOG", 1)
+    task = flows.flow(order)
+    results = [task.delay() for _ in range(3)]
+    flows.app.outbox.signal(results[-1].id, "courier")
+    assert read(flows, UNREAD) == {"order window": 1}
+    assert read(flows, UNREAD_AGE).keys() == {"order window"}
+
+
+@pytest.mark.parametrize("calls", [1, 2])
+def test_a_backlog_does_not_hide_the_signals_of_other_tasks(outbox, put, monkeypatch, calls):
+    monkeypatch.setattr(workflows, "BACKLOG", 1)
+    monkeypatch.setattr(workflows, "EXPORT_BUDGET", 2)
+    for number in range(3):
+        put(f"mail-{number}", name="shop.mail")
+    for number in range(calls):
         put(number, signals={"0": {"signal_id": "0", "name": "add", "value": "1"}})
-    assert metric(outbox, UNREAD) == {}
-    put("suspended", waits_for="receive:next")
-    assert metric(outbox, UNREAD) == {"shop.ship window": 2}
+    assert metric(outbox, UNREAD) == {"shop.ship window": calls}
 
 
 @pytest.mark.parametrize(

@@ -20,14 +20,18 @@ from outbox_core.engine.workflows.store.paths_codec import HAS_CURRENT_WAIT, TAR
 from outbox_core.engine.workflows.store.steps_codec import text_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Mapping
     from datetime import datetime
 
     from outbox_core.engine.store.store import Store
 
 _LINES = [DELIVER, SIGNAL_ENTITY]
 _WAITING = [State.PENDING.value, State.PAUSED.value]
+_UNCLAIMED = {"$in": [*_WAITING, State.BLOCKED.value, State.FAILED.value]}
 _ONE_BATCH = 100_000
+
+_HAS_FIGURES = {"$or": [{field: {"$exists": True}} for field in ("waits_for", OPEN_WAIT, "signals")]}
+"""Leaves out the plain calls of a backlog before they are grouped, which costs more than reading them."""
 
 _IS_FAILED = {"$eq": ["$state", State.FAILED.value]}
 _IS_HELD = {"$and": [f"${OPEN_WAIT}.held_at", HAS_CURRENT_WAIT["$expr"], {"$not": [_IS_FAILED]}]}
@@ -66,12 +70,11 @@ class MongoWorkflowCounts:
     def __init__(self, store: Store) -> None:
         self._effects = store.database.get_collection(EFFECTS, codec_options=TOLERANT)
 
-    def calls(self, left_out: Collection[str], steps: int, budget: int) -> list[StoredCalls]:
-        """Summarize up to `budget` unfinished and failed calls, except those of the tasks that are `left_out`.
+    def calls(self, backlogs: Mapping[str, int], steps: int, budget: int) -> list[StoredCalls]:
+        """Summarize unfinished and failed calls: as many of each task as `backlogs` allows, and `budget` of the others.
 
         Each result has the oldest wait in at most so many `steps`.
         """
-        names = {"kind": TASK, "bot_id": {"$nin": [*_LINES, *left_out]}}
         oldest = {"n": steps, "sortBy": {"since": 1}, "output": {"target": "$_id.target", "since": "$since"}}
         by_kind = {
             "_id": {"name": "$_id.name", "kind": {"$first": {"$split": [text_of("$_id.target", ""), ":"]}}},
@@ -80,12 +83,15 @@ class MongoWorkflowCounts:
             "unread": {"$sum": "$unread"},
             "sent_at": {"$min": "$sent_at"},
         }
-        stages: list[dict[str, Any]] = [{"$limit": budget}, {"$group": _BY_STEP}, {"$group": by_kind}]
-        unclaimed = {"$in": [*_WAITING, State.BLOCKED.value, State.FAILED.value]}
-        return [
-            *self._read("tasks_by_name", {**names, "state": unclaimed}, stages),
-            *self._read("due", {**names, "state": State.CLAIMED.value}, stages),
-        ]
+        stages: list[dict[str, Any]] = [{"$match": _HAS_FIGURES}, {"$group": _BY_STEP}, {"$group": by_kind}]
+
+        def read(index: str, state: object, names: object, limit: int) -> list[StoredCalls]:
+            return self._read(index, {"kind": TASK, "state": state, "bot_id": names}, [{"$limit": limit}, *stages])
+
+        found = read("tasks_by_name", _UNCLAIMED, {"$nin": [*_LINES, *backlogs]}, budget)
+        for name in backlogs.keys() - _LINES:
+            found += read("tasks_by_name", _UNCLAIMED, name, backlogs[name])
+        return found + read("due", State.CLAIMED.value, {"$nin": _LINES}, budget)
 
     def lines(self, budget: int) -> list[StoredCalls]:
         """Summarize the signals that wait in lines. Except for the holders, that reads only index keys."""
