@@ -11,7 +11,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.engine.limits.controls import Controls
 from outbox_core.engine.limits.quotas import Quota
 from outbox_core.engine.model.states import State
-from outbox_core.engine.pauses.scopes import PauseKind
+from outbox_core.engine.pauses.scopes import TASK_KINDS, PauseKind, holds
 from outbox_core.engine.store.workers import only_default_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store.log import MongoDrainProgress, MongoEventLog
@@ -219,18 +219,11 @@ class ExplainContext:
 
     def paused(self, sub_id: str, bot_id: str) -> str:
         """Describe the pause of a subscription or what it runs, or return "" if there is none."""
-        by_name = self._describe_pause(
-            lambda pause: (
-                (pause.scope.kind is PauseKind.SUBSCRIPTION and pause.scope.name == sub_id)
-                or (pause.scope.kind is PauseKind.BOT and pause.scope.name == bot_id)
-            )
-        )
-        selecting = {PauseKind.PATTERN, PauseKind.QUEUE}
-        if by_name or not any(pause.scope.kind in selecting for pause in self._pauses):
-            return by_name
-        subscription = self.subscriptions.get(sub_id)
-        pauses = self.pauses.of_subscription(self.store.tenant_id, subscription) if subscription else ()
-        return next((pause_sentence(pause) for pause in pauses if pause.scope.kind in selecting), "")
+        subscription = self.subscriptions.get(sub_id) if self._pauses else None
+        if subscription is None:
+            return self._describe_pause(lambda pause: holds([pause.scope], sub_id, bot_id))
+        pauses = self.pauses.of_subscription(self.store.tenant_id, subscription)
+        return self._describe_pause(lambda pause: pause.scope.kind is not PauseKind.TENANT and pause in pauses)
 
     def task_pauses(self, name: str, queue: StoredQueue, sub_id: str = "") -> list[Pause]:
         """Return the pauses of the tenant and those that select a task, given its name, queue and subscription."""
@@ -239,9 +232,10 @@ class ExplainContext:
     def _describe_pause(self, applies: Callable[[Pause], bool]) -> str:
         for pause in self._pauses:
             if pause.scope.applies_to(self.store.tenant_id) and applies(pause):
-                is_task = pause.scope.kind is PauseKind.BOT and pause.scope.name in self.subscribed_tasks
-                kind = "task" if is_task else pause.scope.kind.value
-                what = f"{kind} {pause.scope.name or pause.scope.tenant_id}"
+                is_bot = pause.scope.kind is PauseKind.BOT and pause.scope.name not in self.subscribed_tasks
+                if pause.scope.kind in TASK_KINDS and not is_bot:
+                    return pause_sentence(pause)
+                what = f"{pause.scope.kind.value} {pause.scope.name or pause.scope.tenant_id}"
                 return f"{what} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
         return ""
 
