@@ -83,7 +83,9 @@ _LONGEST_NAME = 64
 """No pattern needs more characters before `_OPEN_MATCH` finds it."""
 
 _SHORTEST_ARGUMENT = 6
-_LONGEST_ARGUMENT = 4_096
+_MAX_NUMBER_BITS = 4_096
+_LONGEST_PATTERN = 4_096
+_PATTERN_END = 200
 _MAX_HIDDEN = 50
 _LONGEST_CACHED_NAME = 64
 _SCALARS = frozenset({str, int, float, bool, type(None)})
@@ -116,8 +118,11 @@ def _secret_pattern(secret: str) -> str:
     """Return a pattern that matches a secret even after repeated JSON or `repr` escaping.
 
     Each escaping doubles backslashes, so a run of them matches any length. The match is possessive (`++`) because
-    backtracking through a long run would take minutes.
+    backtracking through a long run would take minutes. A long secret is recognized by its ends, because its whole
+    pattern would take seconds to compile.
     """
+    if len(secret) > _LONGEST_PATTERN:
+        return f"{_secret_pattern(secret[:_PATTERN_END])}(?s:.*){_secret_pattern(secret[-_PATTERN_END:])}"
     pattern = "".join(map(_char_pattern, re.sub(r"\\+", r"\\", secret)))
     if _is_plain(secret[:1]):  # A pattern that begins with a literal is found much faster.
         return pattern
@@ -134,7 +139,8 @@ def _char_pattern(char: str) -> str:
         return re.escape(char)
     bytes_repr = repr(char.encode("utf-8", "backslashreplace"))[2:-1]
     forms = (form.replace("\\", r"\\*+") for form in (json.dumps(char)[1:-1], ascii(char)[1:-1], bytes_repr))
-    return f"(?:{'|'.join([re.escape(char), *forms])})"
+    # Equal alternatives would each be tried when a match fails, which takes exponential time.
+    return f"(?:{'|'.join(dict.fromkeys([re.escape(char), *forms]))})"
 
 
 def redact(text: str) -> str:
@@ -295,10 +301,10 @@ def hidden_values(args: Sequence[object], kwargs: object, parameters: Sequence[s
     waiting: list[tuple[object, bool]] = [([named, args[len(named) :], kwargs], False)]
     while waiting and len(found) < _MAX_HIDDEN:
         value, is_hidden = waiting.pop()
-        if is_hidden and isinstance(value, int) and value.bit_length() <= _LONGEST_ARGUMENT:
+        if is_hidden and isinstance(value, int) and value.bit_length() <= _MAX_NUMBER_BITS:
             value = str(value)
         if isinstance(value, str):
-            if is_hidden and _SHORTEST_ARGUMENT <= len(value) <= _LONGEST_ARGUMENT:
+            if is_hidden and len(value) >= _SHORTEST_ARGUMENT:
                 found.add(value)
         elif isinstance(value, Mapping | list | tuple) and id(value) not in seen:
             seen.add(id(value))

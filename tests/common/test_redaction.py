@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from outbox_core.common import redaction as secrecy
-from outbox_core.common.redaction import redact, register_secrets
+from outbox_core.common.redaction import redact, redact_text, register_secrets
 from outbox_core.common.terminal import report_error
 from outbox_core.engine.model.outcomes import bounded, bounded_error_class
 from outbox_core.errors import OutboxError
@@ -175,3 +175,9 @@ def test_every_secret_setting_is_registered_for_redaction(monkeypatch: pytest.Mo
 def test_a_command_prints_an_error_without_secrets(capsys: pytest.CaptureFixture[str]) -> None:
     report_error(OutboxError("no answer from\nredis://:hunter2@there/0"))
     assert capsys.readouterr().err == "outbox: no answer from redis://***@there/0\n"
+
+
+def test_the_start_of_a_secret_with_many_lines_is_searched_quickly():
+    secret = "".join(f"line {number}\n" for number in range(60))
+    text = repr(secret[:-10])
+    assert redact_text(f"{text} {secret!r}", [secret]) == f"{text} '***'"
