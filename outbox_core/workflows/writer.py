@@ -21,6 +21,7 @@ from outbox_core.common.copying import replaced
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import CHUNK_CHECK, new_chunk
+from outbox_core.engine.telemetry.traces import last_turn
 from outbox_core.engine.workflows.pages import PAGE_STEPS, is_enough_for_page, movable_steps, ranges_with_page
 from outbox_core.engine.workflows.steps import MAX_STEP_BYTES, RevokedError, SentRecord, require_room, uncounted_size
 from outbox_core.engine.workflows.store.pages import new_page
@@ -232,6 +233,8 @@ class StepWriter:
 
     def _movable(self) -> dict[int, int]:
         needed = {step.key for step in self._table.workflow.set_aside}  # The late end of an abandoned call needs it.
+        if self._run.runtime.spans.is_on and (wait := last_turn(self._table.in_document.values())):
+            needed.add(wait.key)  # A run chooses its trace before it reads the pages.
         return movable_steps(self._table.in_document, needed, self._run.now())
 
     def _move_steps(self) -> None:

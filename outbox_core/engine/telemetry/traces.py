@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
@@ -12,8 +13,11 @@ from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from outbox_core.engine.model.effect import Effect
     from outbox_core.engine.model.outcomes import Outcome
+    from outbox_core.engine.workflows.steps import StoredStep
 
 MAX_TURNS = 20
 """How often a task that is not an entity can repeat a wait, or be retried or replaced, in its caller's trace."""
@@ -30,13 +34,19 @@ def is_past_trace(effect: Effect, turns: int) -> bool:
     return effect.call is not None and turns >= (1 if effect.call.unique_key else MAX_TURNS)
 
 
+def last_turn(steps: Iterable[StoredStep]) -> StoredStep | None:
+    """Return the wait that has been repeated most often, if any has. It counts the turns of a task's loop."""
+    repeated = (step for step in steps if step.number > 1 and step.kind in _LOOP_WAITS and not step.started_id)
+    return max(repeated, key=attrgetter("number"), default=None)
+
+
 def starts_own_trace(effect: Effect) -> bool:
     """Return whether a run only links to its caller's trace, because a task that loops may never end."""
     call = effect.call
     if call is None:
         return False
-    steps = call.workflow.steps.values() if call.workflow else ()
-    repeats = max((step.number - 1 for step in steps if step.kind in _LOOP_WAITS and not step.started_id), default=0)
+    wait = last_turn(call.workflow.steps.values()) if call.workflow else None
+    repeats = wait.number - 1 if wait else 0
     replacements = read_message(call.message).get(_REPLACEMENTS) if _REPLACEMENTS in call.message else 0
     turns = repeats + (replacements if isinstance(replacements, int) else 0)
     return is_past_trace(effect, turns) or call.retries >= MAX_TURNS or effect.claims > MAX_RUNS
