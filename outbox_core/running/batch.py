@@ -36,6 +36,7 @@ from outbox_core.errors import (
 from outbox_core.events.transaction import batch_transaction, commit_outcomes
 from outbox_core.running.attempt import time_limits
 from outbox_core.tasks.batched import RunningBatch, call_function, conclude, instead_of_function
+from outbox_core.tasks.display import masked_parameters
 from outbox_core.tasks.headers import (
     as_fields,
     common_headers,
@@ -314,9 +315,10 @@ class BatchRun:
     @unlocked_property
     def _hidden(self) -> Sequence[str]:
         """The secrets of all calls, because the error of one can repeat those of the others."""
-        calls = (member.call for member in self._members)
-        names = self._task.outbox_parameters
-        values = {value for call in calls for value in hidden_values(call.args, call.kwargs, names)}
+        values: set[str] = set()
+        for call in (member.call for member in self._members):
+            names = masked_parameters(self._task.outbox_parameters, vars(call.request))
+            values.update(hidden_values(call.args, call.kwargs, names))
         return sorted(values, key=len, reverse=True)
 
     def _run_in_transaction(self, limit: timedelta) -> list[Outcome]:

@@ -18,7 +18,7 @@ from celery.exceptions import (
 from celery.utils.functional import maybe_list
 
 from outbox_core.common.caching import unlocked_property
-from outbox_core.common.redaction import hidden_values, redact_text
+from outbox_core.common.redaction import redact_text
 from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import has_refused
 from outbox_core.engine.model.outcomes import (
@@ -82,9 +82,7 @@ class Failures:
     @unlocked_property
     def hidden(self) -> Sequence[str]:
         """The values of the call's secret arguments and, after a failure, of its secret steps."""
-        return hidden_values(
-            self._state.request.get("args", ()), self._state.request.get("kwargs"), self._task.outbox_parameters
-        )
+        return self._state.secrets(self._task.outbox_parameters)
 
     def outcome_of(self, error: BaseException, earlier: Outcome | None) -> Outcome:
         """Return the outcome of a run that raised. Ignore leaves an `earlier` postponement in place."""

@@ -20,10 +20,11 @@ from outbox_core.engine.model.call_messages import ENCODED, read_message
 from outbox_core.engine.model.states import SUSPEND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
+    from outbox_core.engine.workflows.steps import StoredStep, Workflow
 
 
 BASE64 = "base64:"
@@ -37,6 +38,9 @@ WITHOUT_CANVAS = "outbox_without_canvas"
 
 PARAMETERS = "outbox_parameters"
 """The field of a stored call that names the parameters of its positional arguments."""
+
+SECRET_RESULT = "outbox_secret_result"  # noqa: S105 - the name of a header
+"""The header of an undo's call whose first argument is a step's result with a secret."""
 
 MAX_PAYLOAD_CHARS = 20_000
 """A page cuts arguments, results and event data at this length. Arguments are indented only if they still fit."""
@@ -52,6 +56,11 @@ def parameters_of(call: Mapping[str, Any]) -> list[str]:
     """Return the names of a call's positional arguments, as far as its sender knew them."""
     names = call.get(PARAMETERS)
     return list(map(str, names)) if isinstance(names, list) else []
+
+
+def masked_parameters(parameters: Sequence[str], request: Mapping[str, Any]) -> Sequence[str]:
+    """Return the names by which a call's positional arguments are masked. They are its task's, except in an undo."""
+    return ("secret", *parameters[1:]) if SECRET_RESULT in request else parameters
 
 
 def hidden_in(call: Mapping[str, Any]) -> list[str]:
@@ -77,6 +86,13 @@ def hidden_in_task(effect: StoredEffect) -> list[str]:
         if undo.result:
             hidden += hidden_in_step(undo.name, undo.result)
     return hidden
+
+
+def hidden_in_steps(workflow: Workflow, steps: Sequence[StoredStep]) -> list[str]:
+    """Return the secrets that a workflow's steps have returned, or have received in signals."""
+    returned = [hidden_in_step(step.name, step.value) for step in steps if step.value]
+    received = [hidden_in_signal(one.name, one.value) for one in map(workflow.signal_of, steps) if one]
+    return [secret for secrets in returned + received for secret in secrets]
 
 
 def hidden_in_signal(name: object, value: str) -> list[str]:

@@ -6,8 +6,11 @@ import sys
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.redaction import hidden_values
+from outbox_core.tasks.display import masked_parameters
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
 
 @dataclass(slots=True)
@@ -30,3 +33,8 @@ class RunState:
         """Whether the body has ended, or will never start, so that what is stored now belongs to the outcome."""
         before_start_raised = not self.body_started and sys.exception() is not None
         return self.body_ended or before_start_raised
+
+    def secrets(self, parameters: Sequence[str]) -> list[str]:
+        """Return the values of the call's secret arguments, given the task's positional parameters."""
+        request = self.request
+        return hidden_values(request.get("args", ()), request.get("kwargs"), masked_parameters(parameters, request))

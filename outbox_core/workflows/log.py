@@ -45,6 +45,7 @@ from outbox_core.workflows.failures import HandledErrors, StepFailures, errors_i
 from outbox_core.workflows.findings import Findings
 from outbox_core.workflows.gate import WAITS, RunGate, Suspension
 from outbox_core.workflows.lingering import Lingering
+from outbox_core.workflows.names import StepNames
 from outbox_core.workflows.path import RunPath
 from outbox_core.workflows.path_checks import PathChecks
 from outbox_core.workflows.progress import Progress
@@ -64,6 +65,7 @@ if TYPE_CHECKING:
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.tasks.output.writing import RunOutput
+    from outbox_core.tasks.run_state import RunState
     from outbox_core.tasks.values.hashing import Arguments, Given
     from outbox_core.workflows.sent import SentCalls
 
@@ -73,6 +75,12 @@ _UNTRACED = nullcontext()
 def _as_started(step: StoredStep) -> StoredStep:
     """Return a call as it was at its start, which must look the same in every run, whether or not it has ended."""
     return replaced(step, kind=StepKind.BEGIN, at=step.began or step.at, error="")
+
+
+def _are_workers_upgraded(task: Any) -> bool:
+    """Return False while a worker of 0.9.0 has the task. It would not recognize a masked step, and could repeat it."""
+    workers = task.app.outbox.store.workers.recent()
+    return all(one.knows_versions for one in workers if one.alive and task.name in one.tasks)
 
 
 class StepLog:
@@ -89,9 +97,9 @@ class StepLog:
         sent: SentCalls,
         started_at: datetime,
         is_leaving: Callable[[], bool],
-        transaction: object,
+        state: RunState,
     ) -> None:
-        """`is_leaving` says whether the worker is shutting down. `transaction` was current before the task began."""
+        """`is_leaving` says whether the worker is shutting down."""
         stored = run.call.workflow or Workflow()
         read = partial(retry_transient, run.runtime.clock, math.inf, retry_denied=True)
         workflow = read(partial(with_pages, run.store.effects.chunks, stored))
@@ -106,7 +114,7 @@ class StepLog:
         effect_id = run.effect.effect_id
         self.identity = join_key(effect_id, workflow.replacement) if workflow.replacement else effect_id
         self._is_leaving = is_leaving
-        self._transaction = transaction
+        self._transaction = state.transaction
         self._is_replaced = False
         request = task.request
         self._chained_request = request if request.chain else None
@@ -117,7 +125,9 @@ class StepLog:
         path = RunPath(
             workflow, run.effect.claims, run.job.worker, allows_changes=findings.allows(Check.WORKFLOW_CHANGED)
         )
-        self.table = table = StepTable(task, gate, run.now, workflow, stored.steps, path)
+        may_mask = partial(read, partial(_are_workers_upgraded, task))
+        names = StepNames(workflow, partial(state.secrets, task.outbox_parameters), may_mask)
+        self.table = table = StepTable(task, gate, run.now, workflow, stored.steps, path, names)
         self.sent = sent
         self.undos = Undos(task, run, gate, findings, table)
         self.failures = failures = StepFailures(task, gate, table, run.now)

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from celery.exceptions import Ignore, Reject, Retry
 
-from outbox_core.common.redaction import redact
+from outbox_core.common.redaction import redact, without_values
 from outbox_core.common.user_code import is_shutdown
 from outbox_core.engine.run.branches import RunSuspended
 from outbox_core.engine.run.running import failure_from_exception
@@ -83,6 +84,7 @@ class StepSpans:
         signal = self._table.workflow.signal_of(step)
         if signal is None:
             return run.runtime.spans.step(run.job, name, step)
+        signal = replace(signal, name=without_values(signal.name, self._table.names.secrets))
         is_root = self._has_taken_signal and is_past_trace(run.effect, step.number - 1)
         self._has_taken_signal = True
         return run.runtime.spans.step(run.job, name, step, signal, is_root=is_root)

@@ -21,7 +21,7 @@ from outbox_core.engine.workflows.steps import (
 )
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_step
-from outbox_core.tasks.display import STEP_SECRETS, hidden_in_signal, hidden_in_step
+from outbox_core.tasks.display import STEP_SECRETS, hidden_in_step, hidden_in_steps
 from outbox_core.tasks.serialization import split_message
 from outbox_core.tasks.values.encoding import encode_result, require_result_size
 from outbox_core.workflows.numbers import StepNumbers
@@ -37,10 +37,13 @@ if TYPE_CHECKING:
     from outbox_core.tasks.started import Call
     from outbox_core.tasks.values.hashing import Arguments
     from outbox_core.workflows.gate import RunGate
+    from outbox_core.workflows.names import StepNames
     from outbox_core.workflows.options import StepOptions
     from outbox_core.workflows.path import RunPath
 
 _WITH_FUNCTION = {StepKind.RUN, StepKind.TRANSACTION}
+_LONGEST_OUTLINED_SECRET = 16_384
+"""An outline is in the task's document, so it cannot repeat secrets of any length."""
 
 
 def stored_kind(kind: StepKind) -> StepKind:
@@ -64,6 +67,7 @@ class StepTable:
         workflow: Workflow,
         in_document: Mapping[int, StoredStep],
         path: RunPath,
+        names: StepNames,
     ) -> None:
         self._task = task
         self._gate = gate
@@ -71,6 +75,7 @@ class StepTable:
         self.workflow = workflow
         """What earlier runs have stored, with the steps in pages. Only new signals change it during the run."""
         self.path = path
+        self.names = names
         self.numbers = StepNumbers()
         self.options: dict[StepKey, StepOptions] = {}
         """The options of the steps that have their own."""
@@ -120,6 +125,7 @@ class StepTable:
         The stored steps of another kind keep their numbers, if an operator has accepted that change.
         """
         with self._gate.lock:
+            name = self.names.stored(name)
             key = (name, self.numbers.take(name))
             while (stored := self.steps.get(key)) and not is_same_kind(stored.kind, kind) and self._is_left_behind(key):
                 key = (name, self.numbers.take(name))
@@ -153,6 +159,7 @@ class StepTable:
             return created(
                 StoredStep,
                 name=key[0],
+                name_hash=self.names.hashes.get(key[0], ""),
                 number=key[1],
                 kind=stored_kind(kind),
                 at=now,
@@ -282,7 +289,7 @@ class StepTable:
 
         The room is reserved at once, because parallel steps have all passed `require_results_fit` already.
         """
-        secrets = hidden_in_step(step.name, step.value)
+        secrets = [one for one in hidden_in_step(step.name, step.value) if len(one) <= _LONGEST_OUTLINED_SECRET]
         outline, chunks = split_message(step.value, tenant_id)
         if secrets:
             outline = json.dumps({**json.loads(outline), STEP_SECRETS: secrets})
@@ -319,7 +326,4 @@ class StepTable:
 
     def secrets(self) -> list[str]:
         """Return the secrets that the finished steps have returned, or have received in signals."""
-        steps = list(self.steps.values())
-        returned = [hidden_in_step(step.name, step.value) for step in steps if step.value]
-        received = [hidden_in_signal(one.name, one.value) for one in map(self.workflow.signal_of, steps) if one]
-        return [secret for secrets in returned + received for secret in secrets]
+        return hidden_in_steps(self.workflow, list(self.steps.values()))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from celery.canvas import signature
 
+from outbox_core.common.redaction import is_secret, redact_value, without_values
 from outbox_core.common.tags import read_tags
 from outbox_core.engine.model.awaited import awaited_tasks, has_undos_to_end, left_by_failed
 from outbox_core.engine.model.outcomes import CANCELLED_OUTCOMES, RAISED, DropReason
@@ -24,6 +25,7 @@ from outbox_core.engine.workflows.store.unread import leave_signals, report_unre
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.canvas.signatures import WITHIN_KEYS
+from outbox_core.tasks.display import SECRET_RESULT, hidden_in_message, hidden_in_steps
 from outbox_core.tasks.revoking.stopping import revoke_tasks
 from outbox_core.tasks.threads import acting_for_tags
 from outbox_core.tasks.values.encoding import decode_value
@@ -50,7 +52,7 @@ def call_undos(self: Any, task_id: str) -> None:
     An undo that fails is kept as a failed task. One that cannot be called at all fails this task, after the others.
     """
     run: ClaimedTask = self.attempt.run
-    task = next(iter(run.store.effects.relatives([task_id])), None)
+    task = next(iter(run.store.effects.relatives([task_id], with_message=True)), None)
     read = run.store.effects.caller(task_id)
     if task is None or read is None or task.is_erased:
         raise DefinitiveError(f"task {task_id} is no longer stored, so its undos cannot be called")
@@ -73,7 +75,7 @@ def _call_all(self: Any, run: ClaimedTask, task: StoredEffect, stored: Workflow)
     handler = self.app.outbox.tasks.get(task.name)
     serializer = handler.task.serializer if handler else self.app.conf.task_serializer
     workflow = with_pages(run.store.effects.chunks, stored)  # A release may have added an undo to a moved step.
-    signatures = UndoSignatures(self.app, run.store, workflow, serializer)
+    signatures = UndoSignatures(self.app, run.store, workflow, serializer, hidden_in_message(task.message))
     with assigned(acting_for_tags, read_tags(task.tag_entries)):
         errors = [error for undo in _due_undos(task, stored) if (error := _call(self, signatures, undo))]
     if errors:
@@ -202,20 +204,29 @@ def _undo_failed(run: ClaimedTask, task_ids: Sequence[str], opened: OutboxTransa
 
 
 class UndoSignatures:
-    """The undos of one task. `serializer` is that task's."""
+    """The undos of one task. `serializer` is that task's, and `secrets` are the values of its secret arguments."""
 
-    def __init__(self, app: Any, store: Tenant, workflow: Workflow, serializer: str) -> None:
+    def __init__(self, app: Any, store: Tenant, workflow: Workflow, serializer: str, secrets: Sequence[str]) -> None:
         self._app = app
         self._store = store
         self._workflow = workflow
         self._serializer = serializer
         self._steps = {step.key: step for step in (*workflow.set_aside, *workflow.steps.values())}
+        self._secrets = [*secrets, *hidden_in_steps(workflow, list(workflow.steps.values()))]
 
     def of(self, undo: Undo, held_key: str) -> Any:
         """Return the signature to call. It needs none of the ordering keys that are held until it has ended."""
         stored = signature(self._decoded(undo.signature), app=self._app)
         keys = [*stored.options.get(WITHIN_KEYS, ()), *undo.held_keys, held_key]
-        return stored.clone((self._result(undo),)).set(**{WITHIN_KEYS: keys})
+        result = self._result(undo)
+        if not stored.immutable and self._has_secret(undo, result):
+            stored.set(headers={**(stored.options.get("headers") or {}), SECRET_RESULT: True})
+        return stored.clone((result,)).set(**{WITHIN_KEYS: keys})
+
+    def _has_secret(self, undo: Undo, result: object) -> bool:
+        """Return whether a step's result has a secret that the undo's task would not recognize by its own names."""
+        text = repr(redact_value(result)) if self._secrets else ""
+        return undo.has_secret or is_secret(undo.name, result) or without_values(text, self._secrets) != text
 
     def _result(self, undo: Undo) -> Any:
         if not undo.use:

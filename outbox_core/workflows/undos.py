@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.redaction import without_values
 from outbox_core.engine.workflows.steps import MAX_UNDO_BYTES, MAX_UNDOS, Undo
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import held_keys, refuse_held_limit
@@ -56,6 +57,7 @@ class Undos:
         """Add an undo for the next step of this name, unless an earlier run has."""
         with self._gate.lock:
             self._require_running()
+            name = self._table.names.stored(name)
             self._uses[name] += 1
             use = self._uses[name]
             steps_so_far = self._table.numbers.count(name)
@@ -91,7 +93,8 @@ class Undos:
         keys = [*held_keys({"chord": task.request.chord, "chain": task.request.chain}), *self._run.held_keys]
         refuse_held_limit(task.app, signature, keys)
         encoded = encode_value(task.app, task.serializer, f"the undo of {name!r}", signature)
-        return Undo(name, use, number, encoded, on_failure=on_failure, held_keys=tuple(keys))
+        name_hash = self._table.names.hashes.get(name, "")
+        return Undo(name, use, number, encoded, on_failure=on_failure, held_keys=tuple(keys), name_hash=name_hash)
 
     def _replace_inherited(self, undo: Undo) -> None:
         """Give an undo that takes no result the position of its inherited copy, if there is one."""
@@ -117,6 +120,7 @@ class Undos:
         """Drop the latest undo of this name. It stays stored, so that a later run does not add it again."""
         with self._gate.lock:
             self._require_running()
+            name = self._table.names.stored(name)
             position = next((at for at in reversed(self._droppable) if self._undos[at].name == name), None)
             if position is None:
                 raise InvalidInputError(f"drop_undo: the task has no undo {name!r}")
@@ -162,6 +166,11 @@ class Undos:
         with self._gate.lock:
             self._drop_repeated(has_ended=True)
             undos = {at: self._with_result(undo) for at, undo in self._undos.items() if undo.signature}
+            if any(undo.use and undo.result for undo in undos.values()):
+                secrets = [*self._table.names.secrets, *self._table.secrets()]
+                for at, undo in undos.items():
+                    if without_values(undo.result, secrets) != undo.result:
+                        undos[at] = replace(undo, has_secret=True)
             require_heir(self._task.app, undos.values(), replacement)
             _require_room(undos.values())
             self._unwritten |= {at: undo for at, undo in undos.items() if undo != self._undos[at]}

@@ -1,6 +1,7 @@
 """The spans and the log fields of tasks and workflows."""
 
 import asyncio
+import re
 from dataclasses import replace
 from datetime import timedelta
 
@@ -19,7 +20,8 @@ from outbox_core.engine.workflows.steps import Signal
 from outbox_core.errors import RunCancelledError, UnreachableError
 from outbox_core.tasks.sql.rows import SqlSignal, decode_row, encode_signal
 from outbox_core.telemetry.otel import OtelSpans
-from tests.tasks.conftest import app, flows, kit, timed  # noqa: F401 - fixtures
+from tests.tasks.conftest import app, cli, flows, kit, timed  # noqa: F401 - fixtures
+from tests.workflows.small_pages import pages_of_two_steps
 
 # ruff: noqa: F811 - the fixtures are imported
 
@@ -305,6 +307,87 @@ def test_a_loop_of_retries_or_calls_leaves_its_callers_trace(timed, traces, way)
     timed.work()
     traces_of_runs = list(map(trace_of, traces.named("outbox run poll")))
     assert len(set(traces_of_runs[:MAX_TURNS])) == 1 < len(set(traces_of_runs))
+
+
+def test_a_loop_whose_waits_are_in_pages_stays_out_of_its_callers_trace(timed, traces):
+    @timed.app.task(name="cart", bind=True, unique_key=lambda: "cart", unique_until="finished")
+    def cart(self):
+        while self.step.receive("next", "add").value:
+            self.step.run("save", int)
+        for name in "abc":
+            self.step.run(name, int)
+        self.step.wait_for("paid")
+
+    with pages_of_two_steps():
+        with traces.request("starter") as starter:
+            result = cart.delay()
+        for name, value in [*[("add", 1)] * 3, ("add", 0), ("paid", 0)]:
+            timed.work()
+            timed.app.outbox.signal(result.id, name, value)
+        timed.work()
+    assert [trace_of(run) == trace_of(starter) for run in traces.named("outbox run")] == [True] * 2 + [False] * 4
+
+
+def test_no_span_has_a_secret_argument_that_is_in_a_steps_name(timed, kit, traces):
+    @timed.app.task(name="order", bind=True)
+    def order(self, token):
+        self.step.add_undo(f"charge {token}", timed.value.s())
+        self.step.run(f"charge {token}", int)
+        self.step.sleep(f"rest {token}", 5)
+        self.step.wait_for(f"confirm {token}")
+        raise ValueError("declined")
+
+    result = order.delay("hunter2-abc")
+    kit.run_for("1m")
+    timed.app.outbox.signal(result.id, "confirm hunter2-abc")
+    kit.run_for("1m")
+    assert traces.steps() == [("charge ***", None), ("rest ***", None), ("confirm ***", None)]
+    assert traces.named("outbox run")[0].attributes["outbox.waits_for"] == "sleep:rest ***"
+    assert traces.one("outbox undo").name == "outbox undo charge ***"
+    assert "hunter2" not in "".join(span.to_json() for span in traces.named(("outbox run", "outbox step")))
+
+
+SECRET_STEPS = {
+    "string": ("token", lambda self, _: self.step.run("token", str, "hunter2-abc")),
+    "dictionary": ("credentials", lambda self, _: self.step.run("credentials", dict, id="hunter2-abc")),
+    "entry": ("log in", lambda self, _: self.step.run("log in", dict, token="hunter2-abc")),  # noqa: S106
+    "signal": ("token", lambda self, _: self.step.wait_for("token")),
+    "received signal": ("next", lambda self, _: self.step.receive("next", "token")),
+    "argument": ("log in", lambda self, password: self.step.run("log in", str, f"as {password}")),
+}
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("way", SECRET_STEPS)
+def test_an_undo_does_not_show_the_secret_result_of_its_step(timed, kit, traces, cli, caplog, way, is_replaced):
+    caplog.set_level("INFO")
+    name, step = SECRET_STEPS[way]
+    given = []
+
+    @timed.app.task(name="release", autoretry_for=[ValueError], max_retries=1, default_retry_delay=1)
+    def release(value, shop):
+        given.append(value)
+        raise ValueError(f"{shop} cannot release {value}")
+
+    @timed.app.task(name="order", bind=True)
+    def order(self, password):
+        if password:
+            self.step.add_undo(name, release.s("corner shop"))
+            step(self, password)
+            if is_replaced:
+                self.replace(order.si(""))
+        raise KeyError("declined")
+
+    result = order.delay("hunter2-def")
+    if "signal" in way:
+        timed.app.outbox.signal(result.id, "token", "hunter2-abc")
+    kit.run_for("1m")
+    assert ["hunter2" in str(value) for value in given] == [True, True]
+    (undo,) = timed.app.outbox.find_tasks(name="release")
+    assert "corner shop cannot release" in undo.error
+    shown = [span.to_json() for span in traces.named("")]
+    shown += [str(cli("tasks", "show", undo.task_id, *form)) for form in ([], ["--json"])]
+    assert re.findall(".{0,200}hunter2", "\n".join([*shown, caplog.text])) == []
 
 
 def test_no_span_has_the_password_of_a_url_in_a_name_or_of_a_signal(timed, traces):

@@ -25,7 +25,7 @@ from outbox_core.tasks.canvas.limits import refuse_canvas_deadline
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import WITHIN_KEYS, chord_members, held_keys, require_mappable, task_of, walk
 from outbox_core.tasks.current import current_attempt, current_canvas
-from outbox_core.tasks.display import PARAMETERS
+from outbox_core.tasks.display import PARAMETERS, masked_parameters
 from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.no_broker import require_broker
@@ -163,7 +163,7 @@ def _build(
         embedded = {name: value for name, value in embedded.items() if value is not None}
     if results:
         request[RESULTS_OF] = results.chord_id
-    parameters = task.outbox_parameters[: len(args)]
+    parameters = masked_parameters(task.outbox_parameters, request)[: len(args)]
     declines_key = task.outbox_flow.ordering_key and key is None  # A worker reports that, unless the field is set.
     if parameters or declines_key:
         request[PARAMETERS] = parameters

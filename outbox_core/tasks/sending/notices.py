@@ -17,6 +17,7 @@ from outbox_core.common.redaction import redact_arguments, redact_value
 from outbox_core.common.user_code import catchable
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.event_loop import in_event_loop
+from outbox_core.tasks.display import masked_parameters
 from outbox_core.tasks.internals import sent_events
 from outbox_core.tasks.sending.broker import BoundedProducer, bounded_producer
 from outbox_core.tasks.serialization import read_headers, without_object_ids
@@ -62,9 +63,9 @@ def _publish_sent(task: Any, call: NewTask, event: dict[str, Any], options: Mapp
 
 def _sent_event(task: Any, call: NewTask, args: Any, kwargs: Any) -> dict[str, Any]:
     amqp = task.app.amqp
-    args = redact_arguments(without_object_ids(args or ()), task.outbox_parameters)
-    kwargs = redact_value(without_object_ids(kwargs or {}))
     headers = read_headers(call.message)
+    args = redact_arguments(without_object_ids(args or ()), masked_parameters(task.outbox_parameters, headers))
+    kwargs = redact_value(without_object_ids(kwargs or {}))
     expires = headers.get("expires")
     if isinstance(expires, float):
         expires = (datetime.now(UTC) + timedelta(seconds=expires)).isoformat()

@@ -31,7 +31,7 @@ from outbox_core.engine.model.cancellation import Cancellation
 from outbox_core.engine.model.job import Result
 from outbox_core.engine.model.outcomes import RAISED, Crashed, Dropped, DropReason, Postponed, Retried, Suspended
 from outbox_core.engine.model.states import DONE, DROP, SUSPEND, State
-from outbox_core.tasks.display import EMBEDDED
+from outbox_core.tasks.display import EMBEDDED, masked_parameters
 from outbox_core.tasks.reprs import arguments_repr, exception_repr
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.revoking.reporting import reason_for_stop
@@ -448,7 +448,7 @@ class EffectRequest(OutboxRequest):
 
     @property
     def _parameters(self) -> Sequence[str]:
-        return getattr(self.task, "outbox_parameters", ())
+        return masked_parameters(getattr(self.task, "outbox_parameters", ()), self.request_dict)
 
     @property
     def _hidden(self) -> Sequence[str]:
