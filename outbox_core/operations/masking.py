@@ -196,7 +196,7 @@ def _entry(entry: object, secrets: list[str], *, hidden: bool) -> object:
     """Return a step or signal. Like `last_error`, a failure is shown without its attributes."""
     if not isinstance(entry, Mapping):
         return _HIDDEN
-    shown = _without_name_hash(entry)
+    shown = dict(entry)
     if "value" in entry:
         shown["value"] = _HIDDEN if hidden else without_values(_value(entry), secrets)
     if "call" in entry:
@@ -206,11 +206,6 @@ def _entry(entry: object, secrets: list[str], *, hidden: bool) -> object:
     if "error" in entry:
         shown["error"] = ": ".join(read_error(entry["error"], secrets))
     return shown
-
-
-def _without_name_hash(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """A short secret in a step's name could be guessed from its hash."""
-    return {field: value for field, value in entry.items() if field != "name_hash"}
 
 
 def _progress_field(effect: StoredEffect, secrets: list[str], *, hidden: bool) -> dict[str, object]:
@@ -231,7 +226,7 @@ def _undo(undo: object, secrets: list[str], *, hidden: bool) -> object:
     """Return an undo. Its signature is shown like those of later tasks, and its result like a step's."""
     if not isinstance(undo, Mapping):
         return _HIDDEN
-    shown = _without_name_hash(undo)
+    shown = dict(undo)
     if "signature" in undo:
         signature = redact_value(_without_arguments(read_message(undo["signature"])))
         shown["signature"] = _HIDDEN if hidden else without_values(json_text(signature), secrets)

@@ -583,7 +583,7 @@ class Attempt:
         raise_refusal(self.run.effect)
         if self._steps.log is not None:
             await_open_calls(self._steps.log, is_replaced=True)
-            self._steps.log.before_replacing(replacement)
+            self._steps.log.before_replacing(replacement, self.hidden)
         elif workflow := self.run.call.workflow:
             require_heir(self.task.app, workflow.undos.values(), replacement)
         return self._follow_ons.replace(replacement, call_replace)

@@ -74,7 +74,7 @@ class RunSteps:
             raise ConfigurationError(f"task {self._task.name}: only its body can have steps, not its handlers")
         with self._lock:
             if self.log is None:
-                self.log = log = self._new_log()
+                self.log = log = self._new_log(self._state.transaction)
                 self._run.note_steps()
                 log.gate.refusal = refusal_of(self._run.effect)
                 log.retries.is_inside_autoretry = self._is_inside_autoretry
@@ -82,10 +82,10 @@ class RunSteps:
                     log.table.path.note_unrecorded(what)
         return self.log
 
-    def _new_log(self) -> StepLog:
+    def _new_log(self, transaction: object) -> StepLog:
         sent = self.sent or SentCalls(self._task.app)
         is_leaving = self._worker.is_leaving
-        return self._log_class(self._task, self._run, self.output, sent, self._started_at, is_leaving, self._state)
+        return self._log_class(self._task, self._run, self.output, sent, self._started_at, is_leaving, transaction)
 
     def _section(self) -> int | None:
         """Return how many steps the run has passed, or None while it runs code that another run executes too.
@@ -199,7 +199,7 @@ class RunSteps:
         """Return the outcome of a call that has steps, if its task can no longer have any. Raises StrictModeError."""
         if not self.opens_before_body or self._may_have_steps:
             return None
-        steps = self._new_log()
+        steps = self._new_log(None)
         with suppress(Suspension, StrictModeError):  # `finish` raises the latter again.
             steps.path_checks.leave_path(WITHOUT_STEPS)
             if step := steps.table.path.step_ahead():

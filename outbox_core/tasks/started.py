@@ -21,8 +21,8 @@ class Call(Generic[_T_co]):
     name: str
     """The name of its step."""
 
-    def __init__(self, name: str, step: StoredStep, get: Callable[..., Any], revoke: Callable[..., Any]) -> None:
-        self.name = name
+    def __init__(self, step: StoredStep, get: Callable[..., Any], revoke: Callable[..., Any]) -> None:
+        self.name = step.name
         self._id = step.started_id
         self._is_id_used = False
         self._key = step.key

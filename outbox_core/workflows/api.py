@@ -112,8 +112,7 @@ class _Steps:
         if running is None:
             raise InvalidInputError("idempotency_key exists only inside the function of a step")
         log, step = running
-        name = log.table.names.given(step.name)
-        return sha256(join_key(log.identity, str(step.number), name).encode()).hexdigest()[:32]
+        return sha256(join_key(log.identity, str(step.number), step.name).encode()).hexdigest()[:32]
 
     def now(self) -> datetime:
         """Return when the last step or wait before this line ended, or else when the call first started.
@@ -187,7 +186,7 @@ class _Steps:
 
     def _started(self, step: StoredStep) -> Call[Any]:
         table = self._log.table
-        table.calls[step.key] = Call(table.names.given(step.name), step, self._get, self._revoke)
+        table.calls[step.key] = Call(step, self._get, self._revoke)
         table.open_calls[step.key] = False
         return table.calls[step.key]
 
@@ -242,12 +241,6 @@ class _Steps:
             if known.get(key) is call:
                 return key
         raise InvalidInputError(f"step {step_name!r}: receive takes only calls from this run's `step.start`")
-
-    def _kind_of_wait(self, name: object) -> StepKind:
-        """A signal wakes only the `wait_for` of its own name, so one whose name is masked is stored as a `receive`."""
-        with self._log.gate.lock:
-            is_masked = isinstance(name, str) and name.isprintable() and self._log.table.names.stored(name) != name
-        return StepKind.RECEIVE if is_masked else StepKind.WAIT_FOR
 
     def _entered(self, name: str, kind: StepKind, given: Given | None = None) -> AbstractContextManager[StoredStep]:
         key, arguments = self._numbered(name, kind, given)
@@ -313,7 +306,7 @@ class Steps(_Steps):
 
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any:
         """Return the value of the next signal with this name, suspending the task. Raises StepTimeoutError."""
-        with self._entered(name, self._kind_of_wait(name)) as step:
+        with self._entered(name, StepKind.WAIT_FOR) as step:
             return waits.wait_for(self._log, step, timeout)
 
     def receive(
@@ -399,8 +392,7 @@ class AsyncSteps(_Steps):
 
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Awaited:
         """Like `Steps.wait_for`."""
-        kind = self._kind_of_wait(name)
-        return self._tracked(name, kind, lambda step: self._after_yielding(waits.wait_for, step, timeout))
+        return self._tracked(name, StepKind.WAIT_FOR, lambda step: self._after_yielding(waits.wait_for, step, timeout))
 
     def receive(
         self,

@@ -14,7 +14,6 @@ from outbox_core.tasks.current import current_step
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.values.hashing import read_arguments
 from outbox_core.workflows.gate import RunGate
-from outbox_core.workflows.names import StepNames
 from outbox_core.workflows.path import RunPath
 from outbox_core.workflows.table import StepTable
 
@@ -38,8 +37,7 @@ class EagerLog:
         self.now = partial(datetime.now, UTC)
         self.started_at = self.now()
         self.gate = RunGate(task.name, self.now)
-        workflow = Workflow()
-        self.table = StepTable(task, self.gate, self.now, workflow, {}, RunPath(workflow, 0), StepNames(workflow))
+        self.table = StepTable(task, self.gate, self.now, Workflow(), {}, RunPath(Workflow(), 0))
         self.outcomes: dict[StepKey, tuple[Any, Exception | None]] = {}
         """What `get(propagate=False)` returns for each started call, and what `get` raises."""
         self.with_value = self.table.with_value

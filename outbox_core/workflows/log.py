@@ -45,7 +45,6 @@ from outbox_core.workflows.failures import HandledErrors, StepFailures, errors_i
 from outbox_core.workflows.findings import Findings
 from outbox_core.workflows.gate import WAITS, RunGate, Suspension
 from outbox_core.workflows.lingering import Lingering
-from outbox_core.workflows.names import StepNames
 from outbox_core.workflows.path import RunPath
 from outbox_core.workflows.path_checks import PathChecks
 from outbox_core.workflows.progress import Progress
@@ -58,14 +57,13 @@ from outbox_core.workflows.undos import Undos
 from outbox_core.workflows.writer import StepWriter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from datetime import datetime
 
     from outbox_core.engine.workflows.paths import PathChange
     from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.tasks.output.writing import RunOutput
-    from outbox_core.tasks.run_state import RunState
     from outbox_core.tasks.values.hashing import Arguments, Given
     from outbox_core.workflows.sent import SentCalls
 
@@ -75,12 +73,6 @@ _UNTRACED = nullcontext()
 def _as_started(step: StoredStep) -> StoredStep:
     """Return a call as it was at its start, which must look the same in every run, whether or not it has ended."""
     return replaced(step, kind=StepKind.BEGIN, at=step.began or step.at, error="")
-
-
-def _are_workers_upgraded(task: Any) -> bool:
-    """Return False while a worker of 0.9.0 has the task. It would not recognize a masked step, and could repeat it."""
-    workers = task.app.outbox.store.workers.recent()
-    return all(one.knows_versions for one in workers if one.alive and task.name in one.tasks)
 
 
 class StepLog:
@@ -97,9 +89,9 @@ class StepLog:
         sent: SentCalls,
         started_at: datetime,
         is_leaving: Callable[[], bool],
-        state: RunState,
+        transaction: object,
     ) -> None:
-        """`is_leaving` says whether the worker is shutting down."""
+        """`is_leaving` says whether the worker is shutting down. `transaction` was current before the task began."""
         stored = run.call.workflow or Workflow()
         read = partial(retry_transient, run.runtime.clock, math.inf, retry_denied=True)
         workflow = read(partial(with_pages, run.store.effects.chunks, stored))
@@ -114,7 +106,7 @@ class StepLog:
         effect_id = run.effect.effect_id
         self.identity = join_key(effect_id, workflow.replacement) if workflow.replacement else effect_id
         self._is_leaving = is_leaving
-        self._transaction = state.transaction
+        self._transaction = transaction
         self._is_replaced = False
         request = task.request
         self._chained_request = request if request.chain else None
@@ -125,9 +117,7 @@ class StepLog:
         path = RunPath(
             workflow, run.effect.claims, run.job.worker, allows_changes=findings.allows(Check.WORKFLOW_CHANGED)
         )
-        may_mask = partial(read, partial(_are_workers_upgraded, task))
-        names = StepNames(workflow, partial(state.secrets, task.outbox_parameters), may_mask)
-        self.table = table = StepTable(task, gate, run.now, workflow, stored.steps, path, names)
+        self.table = table = StepTable(task, gate, run.now, workflow, stored.steps, path)
         self.sent = sent
         self.undos = Undos(task, run, gate, findings, table)
         self.failures = failures = StepFailures(task, gate, table, run.now)
@@ -400,8 +390,8 @@ class StepLog:
             raise self.gate.refusal
         self.handled.check_retry(cause)
 
-    def before_replacing(self, replacement: Any) -> None:
-        """Raise if the task must not be replaced, and otherwise pass its undos on."""
+    def before_replacing(self, replacement: Any, hidden: Sequence[str]) -> None:
+        """Raise if the task must not be replaced, and otherwise pass its undos on. `hidden` has its secrets."""
         if self.gate.refusal is not None:
             raise self.gate.refusal
         if self.gate.stopped is not None:
@@ -412,7 +402,7 @@ class StepLog:
         self.argument_checks.report_single_uses()
         self.undos.check_late()
         self.undos.check_steps_exist()
-        self.undos.pass_on(replacement)
+        self.undos.pass_on(replacement, hidden)
         self.writer.store_undos()
         self._is_replaced = True
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from celery.exceptions import Ignore, Reject, Retry
 
+from outbox_core.common.copying import replaced
 from outbox_core.common.redaction import redact, without_values
 from outbox_core.common.user_code import is_shutdown
 from outbox_core.engine.run.branches import RunSuspended
@@ -79,12 +80,14 @@ class StepSpans:
         """Start a span. One run of an entity can take any number of signals, so each further one starts a trace."""
         run = self._run
         what = "undo" if run.effect.name == UNDO else "step"  # An undo has the name of the step that it undoes.
+        hidden = self._attempt.hidden if self._attempt else ()
+        signal = self._table.workflow.signal_of(step)
+        step = replaced(step, name=without_values(step.name, hidden))
         own = "reply" if step.kind is StepKind.REPLY else redact(step.name)  # A reply's name has an id.
         name = f"outbox {what} {own}"
-        signal = self._table.workflow.signal_of(step)
         if signal is None:
             return run.runtime.spans.step(run.job, name, step)
-        signal = replace(signal, name=without_values(signal.name, self._table.names.secrets))
+        signal = replace(signal, name=without_values(signal.name, hidden))
         is_root = self._has_taken_signal and is_past_trace(run.effect, step.number - 1)
         self._has_taken_signal = True
         return run.runtime.spans.step(run.job, name, step, signal, is_root=is_root)

@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from outbox_core.tasks.started import Call
     from outbox_core.tasks.values.hashing import Arguments
     from outbox_core.workflows.gate import RunGate
-    from outbox_core.workflows.names import StepNames
     from outbox_core.workflows.options import StepOptions
     from outbox_core.workflows.path import RunPath
 
@@ -67,7 +66,6 @@ class StepTable:
         workflow: Workflow,
         in_document: Mapping[int, StoredStep],
         path: RunPath,
-        names: StepNames,
     ) -> None:
         self._task = task
         self._gate = gate
@@ -75,7 +73,6 @@ class StepTable:
         self.workflow = workflow
         """What earlier runs have stored, with the steps in pages. Only new signals change it during the run."""
         self.path = path
-        self.names = names
         self.numbers = StepNumbers()
         self.options: dict[StepKey, StepOptions] = {}
         """The options of the steps that have their own."""
@@ -125,7 +122,6 @@ class StepTable:
         The stored steps of another kind keep their numbers, if an operator has accepted that change.
         """
         with self._gate.lock:
-            name = self.names.stored(name)
             key = (name, self.numbers.take(name))
             while (stored := self.steps.get(key)) and not is_same_kind(stored.kind, kind) and self._is_left_behind(key):
                 key = (name, self.numbers.take(name))
@@ -159,7 +155,6 @@ class StepTable:
             return created(
                 StoredStep,
                 name=key[0],
-                name_hash=self.names.hashes.get(key[0], ""),
                 number=key[1],
                 kind=stored_kind(kind),
                 at=now,

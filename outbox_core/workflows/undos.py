@@ -16,7 +16,7 @@ from outbox_core.tasks.values.encoding import encode_value
 from outbox_core.workflows.gate import Suspension
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from outbox_core.engine.workflows.steps import StoredStep
     from outbox_core.tasks.claimed import ClaimedTask
@@ -57,7 +57,6 @@ class Undos:
         """Add an undo for the next step of this name, unless an earlier run has."""
         with self._gate.lock:
             self._require_running()
-            name = self._table.names.stored(name)
             self._uses[name] += 1
             use = self._uses[name]
             steps_so_far = self._table.numbers.count(name)
@@ -93,8 +92,7 @@ class Undos:
         keys = [*held_keys({"chord": task.request.chord, "chain": task.request.chain}), *self._run.held_keys]
         refuse_held_limit(task.app, signature, keys)
         encoded = encode_value(task.app, task.serializer, f"the undo of {name!r}", signature)
-        name_hash = self._table.names.hashes.get(name, "")
-        return Undo(name, use, number, encoded, on_failure=on_failure, held_keys=tuple(keys), name_hash=name_hash)
+        return Undo(name, use, number, encoded, on_failure=on_failure, held_keys=tuple(keys))
 
     def _replace_inherited(self, undo: Undo) -> None:
         """Give an undo that takes no result the position of its inherited copy, if there is one."""
@@ -120,7 +118,6 @@ class Undos:
         """Drop the latest undo of this name. It stays stored, so that a later run does not add it again."""
         with self._gate.lock:
             self._require_running()
-            name = self._table.names.stored(name)
             position = next((at for at in reversed(self._droppable) if self._undos[at].name == name), None)
             if position is None:
                 raise InvalidInputError(f"drop_undo: the task has no undo {name!r}")
@@ -161,13 +158,13 @@ class Undos:
         changes, self._unwritten = self._unwritten, {}
         return changes
 
-    def pass_on(self, replacement: Any) -> None:
+    def pass_on(self, replacement: Any, hidden: Sequence[str]) -> None:
         """Give each undo the result of its step, because the task's replacement has none of its steps."""
         with self._gate.lock:
             self._drop_repeated(has_ended=True)
             undos = {at: self._with_result(undo) for at, undo in self._undos.items() if undo.signature}
             if any(undo.use and undo.result for undo in undos.values()):
-                secrets = [*self._table.names.secrets, *self._table.secrets()]
+                secrets = [*hidden, *self._table.secrets()]
                 for at, undo in undos.items():
                     if without_values(undo.result, secrets) != undo.result:
                         undos[at] = replace(undo, has_secret=True)

@@ -44,7 +44,7 @@ def sleep(log: StepLog | EagerLog, step: StoredStep, duration: Duration | dateti
 def wait_for(log: StepLog | EagerLog, step: StoredStep, timeout: Duration | datetime | None) -> Any:
     """Return the value of the next signal of the step's name, even a late one, or raise StepTimeoutError."""
     if not step.has_result:
-        step = _await_first(log, step, (log.table.names.given(step.name),), timeout, takes_late=True)
+        step = _await_first(log, step, (step.name,), timeout, takes_late=True)
     if step.has_result:
         return log.result(step)
     if step.key not in log.table.steps:

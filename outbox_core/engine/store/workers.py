@@ -65,13 +65,13 @@ class MongoWorkers:
         return decode_workers(documents, documents[0]["now"]) if documents else []
 
     def recent(self) -> Sequence[Worker]:
-        """Return the reports as `all` does, but of the CODE_FIELDS only `tasks`, `keyed`, `full_names` and `versions`.
+        """Return the reports as `all` does, but of the CODE_FIELDS only `tasks`, `keyed` and `full_names`.
 
         The result is cached briefly. It is empty if the process is not allowed to read the reports.
         """
         if self._clock.monotonic() - self._recent_at >= _ANSWER_KEPT_S:
             with suppress(AccessDeniedError):
-                self._recent = self.all(without={*CODE_FIELDS} - {"tasks", "keyed", "full_names", "versions"})
+                self._recent = self.all(without={*CODE_FIELDS} - {"tasks", "keyed", "full_names"})
             self._recent_at = self._clock.monotonic()
         return self._recent
 

@@ -212,8 +212,8 @@ def _key(name: str, session: object, replacement: str) -> str:
     """Stored receipts depend on this format. A task may make the same write in each schema of django-tenants."""
     parts = [name, replacement or "", getattr(session, "schema_name", ""), current_inline_call.get()]
     if running := current_step.get():
-        log, step = running
-        parts += [log.table.names.given(step.name), str(step.number)]
+        _, step = running
+        parts += [step.name, str(step.number)]
     return sha256(json.dumps(parts).encode()).hexdigest()[:32]
 
 
