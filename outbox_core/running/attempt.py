@@ -62,6 +62,7 @@ from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.signatures import inherit_headers
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.headers import context_headers
+from outbox_core.tasks.internals import Suspending
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.run_state import RunState
 from outbox_core.tasks.sending.selection import warn_once
@@ -199,11 +200,7 @@ class Attempt:
         Tracebacks and the contexts of asyncio tasks refer to this attempt, often from a reference cycle.
         """
         errors = self.run.job.errors
-        self._steps.sent = None
-        if self._steps.log is not None:
-            errors += self._steps.log.take_errors()
-            self._steps.log = None
-            self._steps.final_error = None
+        errors += self._steps.release()
         if self.traced is not None and self.traced.info:
             errors.append(self.traced.info.retval)
         self._retry.release()
@@ -304,7 +301,7 @@ class Attempt:
             await_left_threads(self.run.runtime, self.run.job, has_undo=has_undo)
             self._end_body()
         if isinstance(self._outcome, Suspended):
-            raise Ignore(f"waiting for {self._outcome.wait.target or 'a worker'}")
+            raise Suspending(f"waiting for {self._outcome.wait.target or 'a worker'}")
         if self._state.is_replacing:
             raise Ignore("Replaced by new task")
         request.errbacks = None  # The tracer would call them if it could not encode the result.

@@ -44,7 +44,7 @@ from outbox_core.tasks.claimed import needs_keys, to_limits
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import RESULTS_OF, as_fields, tracing_headers
-from outbox_core.tasks.internals import default_options
+from outbox_core.tasks.internals import default_options, skip_tracebacks_of_suspensions
 from outbox_core.tasks.registry import handlers_of
 from outbox_core.tasks.revoking.reporting import reason_for_stop
 from outbox_core.tasks.sending.calls import build_call, rank_of
@@ -376,6 +376,7 @@ class Handler:
 
     def _build_tracer(self, **options: Any) -> Any:
         trace.logger.addFilter(adjust_tracer_record)
+        skip_tracebacks_of_suspensions()
         app = _WithoutDeduplication(self.task.app)
         return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=app, **options)
 

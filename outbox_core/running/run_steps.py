@@ -87,6 +87,12 @@ class RunSteps:
         is_leaving = self._worker.is_leaving
         return self._log_class(self._task, self._run, self.output, sent, self._started_at, is_leaving, transaction)
 
+    def release(self) -> list[BaseException]:
+        """Drop what refers back to this object, so that no garbage collection is needed. Return the steps' errors."""
+        log, self.log, self.sent, self.final_error = self.log, None, None, None
+        self.output.section = _no_section
+        return log.take_errors() if log else []
+
     def _section(self) -> int | None:
         """Return how many steps the run has passed, or None while it runs code that another run executes too.
 
@@ -212,6 +218,10 @@ class RunSteps:
         """Whether the run must return to what earlier runs have stored, even if the body uses no step."""
         workflow = self._run.call.workflow
         return workflow is not None and bool(workflow.open_wait or workflow.steps or workflow.sent)
+
+
+def _no_section() -> None:
+    return None
 
 
 def _surrounded(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:

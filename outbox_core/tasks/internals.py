@@ -14,11 +14,13 @@ from operator import methodcaller
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
+from billiard.einfo import ExceptionInfo
 from celery import Celery, Task, _state
-from celery.app import base
+from celery.app import base, trace
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import Signature, _chain, _chord, chain, chunks, group, xmap, xstarmap
+from celery.exceptions import Ignore
 from celery.local import PromiseProxy, Proxy
 from celery.result import AsyncResult, ResultBase, ResultSet
 from celery.utils.functional import _regen
@@ -220,6 +222,24 @@ def choose_canvas_ids(new_id: Callable[[Any], str | None]) -> None:
 def is_unread_generator(signatures: object) -> bool:
     """Return whether these are a group's members, from a generator that has not been consumed."""
     return isinstance(signatures, _regen) and not getattr(signatures, "_regen__done", True)
+
+
+class Suspending(Ignore):
+    """Ends a run that will continue later."""
+
+
+@cache
+def skip_tracebacks_of_suspensions() -> None:
+    """Keep Celery's tracer from formatting and pickling a traceback that nothing shows, twice for each suspension."""
+
+    def exception_info(exc_info: Any = None, internal: bool = False) -> Any:  # noqa: FBT001, FBT002 - billiard's
+        if exc_info is not None or not isinstance(error := sys.exception(), Suspending):
+            return ExceptionInfo(exc_info, internal)
+        info = object.__new__(ExceptionInfo)
+        info.type, info.exception, info.traceback, info.internal = Ignore, Ignore(*error.args), "", internal
+        return info
+
+    trace.ExceptionInfo = exception_info
 
 
 # Apps

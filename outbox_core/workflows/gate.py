@@ -88,7 +88,8 @@ class RunGate:
         """Note that a step, or a thread that works for one, has ended."""
         with self.lock:
             self.in_progress.remove(kind)
-            self.changed.notify_all()
+            if self.is_closed or self.stopped:  # Nothing waits for any other change.
+                self.changed.notify_all()
 
     def close(self) -> None:
         """Let no further step begin, and wait for those in progress. Their results could not be stored later."""

@@ -317,10 +317,12 @@ class StepLog:
         try:
             with repairing_connections(own.soft_time_limit if own else None, self.run.runtime.clock):
                 tokens = current_step.set((self, step)), current_batch.set(None), logged_step.set(label)
+                of_output = self.output.enter(label)
                 try:
-                    with self.output.inside(label), self._spans.inside(step) if self._spans else _UNTRACED:
+                    with self._spans.inside(step) if self._spans else _UNTRACED:
                         yield
                 finally:  # Every step comes here, and `assigned` would make three calls for each variable.
+                    self.output.leave(label, of_output)
                     current_step.reset(tokens[0])
                     current_batch.reset(tokens[1])
                     logged_step.reset(tokens[2])

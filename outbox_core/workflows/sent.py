@@ -425,6 +425,11 @@ class SentCalls:
             for place, digest in self._moved[label]:
                 self._take(place, digest)
 
+    @property
+    def has_texts(self) -> bool:
+        """Whether `take_texts` may yield anything."""
+        return bool(self._followed)
+
     def take_texts(self) -> Iterator[tuple[int, str]]:
         """Yield each new record's position and text. A call that a batch still holds is left for later."""
         with self._lock:

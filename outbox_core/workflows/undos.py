@@ -53,6 +53,11 @@ class Undos:
         """Whether the task has an undo that it has not dropped."""
         return any(undo.signature for undo in self._undos.values())
 
+    @property
+    def may_have_changes(self) -> bool:
+        """Whether `take_changes` may return anything."""
+        return bool(self._undos or self._unwritten)
+
     def add(self, name: str, signature: Any, *, on_failure: bool) -> None:
         """Add an undo for the next step of this name, unless an earlier run has."""
         with self._gate.lock:

@@ -135,7 +135,11 @@ class StepWriter:
 
     def flush(self) -> None:
         """Store what must precede the next work: caught failures, undos and calls. Also move steps to a page."""
-        caught = self._failures.caught
+        caught, table = self._failures.caught, self._table
+        has_changes = caught or self._undos.may_have_changes or self._sent.has_texts
+        # The lock is checked last, because a parallel step that has taken the changes holds it until they are written.
+        if not (has_changes or is_enough_for_page(len(table.in_document), table.size) or self._writing.locked()):
+            return
         for step in list(caught):
             self.store(replace(step, caught=True))
             with suppress(ValueError):  # An overlapping step has stored it too.

@@ -1,14 +1,20 @@
-"""The main process's connections to the processes of its pool."""
+"""The checks of a process's runs, and the main process's connections to the processes of its pool."""
 
 import os
 import pickle
 import socket
+import sys
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 from outbox_core.engine.model.leases import Held
-from outbox_core.worker.celery.runs import PoolProcesses, RunState
+from outbox_core.worker.celery.runs import PoolProcesses, Runs, RunState, held_as
 
 PID = 7
 HELD = Held("default|#task|convert", "claim")
@@ -54,3 +60,24 @@ def test_the_result_that_a_process_has_sent_before_it_exited_is_returned(process
     answer_and_exit(processes, pickle.dumps(state))
     processes.update()
     assert processes.check(PID, HELD) == state
+
+
+def test_a_round_of_checks_reads_the_stacks_once_and_keeps_no_variable_alive():
+    runs, begun, end = Runs(), threading.Barrier(6), threading.Event()
+    awaiting = SimpleNamespace(interrupts=[print])
+    jobs = [SimpleNamespace(effect=SimpleNamespace(effect_id=n), claim_id="c", cancellation=awaiting) for n in range(5)]
+
+    def run(job):
+        variable = threading.Event()
+        with runs.running(job):
+            begun.wait()
+            end.wait()
+        return weakref.ref(variable)
+
+    with ThreadPoolExecutor(len(jobs)) as pool, patch("sys._current_frames", wraps=sys._current_frames) as read:
+        variables = pool.map(run, jobs)
+        begun.wait()
+        states = list(map(runs.checks().state_of, map(held_as, jobs)))
+        end.set()
+    assert (states, read.call_count) == ([RunState(has_begun=True)] * 5, 1)
+    assert [variable() for variable in variables] == [None] * 5

@@ -38,6 +38,8 @@ _T = TypeVar("_T")
 
 _CACHED_HANDLES = 1_024
 """The parts of one tenant's handle build up to about twenty driver objects."""
+_CACHED_GROUPS = 16
+"""A busy worker asks for the same few groups in every claim and every write of outcomes."""
 
 
 class Handle:
@@ -77,6 +79,7 @@ class Store(Handle):
         self.surveys = MongoSurveys(database)
         self.lines = MongoLines(database)
         self._tenant = lru_cache(maxsize=_CACHED_HANDLES)(lambda tenant_id: Tenant(self, tenant_id))
+        self._group = lru_cache(maxsize=_CACHED_GROUPS)(lambda *tenant_ids: Group(self, list(tenant_ids)))
 
     def tenant(self, tenant_id: str) -> Tenant:
         """Return a tenant's handle."""
@@ -84,7 +87,7 @@ class Store(Handle):
 
     def group(self, tenant_ids: Sequence[str]) -> Group:
         """Return a handle for several tenants."""
-        return Group(self, [require_id(tenant_id, "tenant") for tenant_id in tenant_ids])
+        return self._group(*(require_id(tenant_id, "tenant") for tenant_id in tenant_ids))
 
     def writer(self, tenant_ids: Sequence[str]) -> MongoEffectStore:
         """Return the effects of these tenants. For a single tenant, it builds nothing new."""

@@ -6,8 +6,7 @@ import json
 import math
 import os
 import threading
-from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
@@ -18,7 +17,6 @@ from outbox_core.common.background import in_background
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.streams import REPEATS
 from outbox_core.engine.run.replaying import is_replaying
-from outbox_core.engine.run.running import assigned
 from outbox_core.engine.telemetry.meters import LASTING_FAILURE_S, Alarm
 from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInputError, TransientError
 from outbox_core.tasks.batched import running_batch
@@ -29,7 +27,7 @@ from outbox_core.tasks.output.streams import stream_of, writer_of
 from outbox_core.tasks.threads import value_in_run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection
 
     from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.tasks.output.flushing import Flusher
@@ -89,7 +87,8 @@ class RunOutput:
         self._task = task
         self._run = run
         self._state = state
-        self._section = section
+        self.section = section
+        """Returns the number of the current section, or None if another run executes it too."""
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._begun: set[str | int] = set()
@@ -101,15 +100,15 @@ class RunOutput:
         self._must_read_parts = run.effect.may_have_output or REPEATS in run.effect.trace
         self._open: tuple[Flusher, Buffer] | None = None
 
-    @contextmanager
-    def inside(self, step: str) -> Iterator[None]:
-        """Assign the items that are written in the block to a step."""
+    def enter(self, step: str) -> Token[str]:
+        """Assign the items that this context writes to a step, until `leave` is called with the result."""
         self._running.append(step)
-        try:
-            with assigned(_stored_step, step):
-                yield
-        finally:
-            self._running.remove(step)
+        return _stored_step.set(step)
+
+    def leave(self, step: str, token: Token[str]) -> None:
+        """Note that a step's function has ended."""
+        _stored_step.reset(token)
+        self._running.remove(step)
 
     @property
     def _may_have_earlier_items(self) -> bool:
@@ -118,12 +117,12 @@ class RunOutput:
     def end_section(self) -> None:
         """Note that the code before a step has ended."""
         if self._may_have_earlier_items:
-            self.note_finished(self._section())
+            self.note_finished(self.section())
 
     def note_success(self) -> None:
         """Note that the task has succeeded, which also outdates what the handlers of failed attempts have written."""
         if self._may_have_earlier_items:
-            self.note_finished(self._section())
+            self.note_finished(self.section())
             self.note_finished(_HANDLERS)
 
     def note_finished(self, place: str | int | None) -> None:
@@ -180,7 +179,7 @@ class RunOutput:
         return running[-1]
 
     def _current_section(self) -> int | None:
-        return _HANDLERS if self._state.body_ended else self._section()
+        return _HANDLERS if self._state.body_ended else self.section()
 
     def _part(self, place: str | int) -> str:
         identity = (writer_of(self._run.effect), place)

@@ -124,7 +124,8 @@ def send_task(  # noqa: PLR0911 - one for each way to send
     **options: Any,
 ) -> Any:
     """Store or publish a call, and return its AsyncResult."""
-    if options.get("session") is None and not current_attempt.get() and is_in_memory(app):
+    may_be_eager = "task_type" not in options  # `apply_async` has read that setting already, which is slow.
+    if may_be_eager and options.get("session") is None and not current_attempt.get() and is_in_memory(app):
         return publish(name, args, kwargs, *rest, **options)
     canvas = canvas_of(app)
     if canvas is None and is_made_by_task() and not _is_own_call(options):

@@ -181,6 +181,7 @@ class OutboxRequest(RequestHooks):
             self.end(None, WorkerLostError("its greenlet was killed"))
         else:
             self.end(value, None, feed=True)
+            self.pool_result = None  # Its callbacks would keep this request and its arguments in a reference cycle.
 
     def _raised(self, einfo: Any) -> None:
         self.end(None, _exception(einfo))
