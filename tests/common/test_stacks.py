@@ -109,9 +109,9 @@ def test_a_run_that_waits_for_the_lock_is_blocked_by_a_write_but_not_by_slow_for
         wait_until(is_formatting.is_set)
         with in_thread(run, handler):
             wait_until(stacks.get().log_write)
-            counts = [runs.check(held_as(job)).blocked_checks for _ in range(3)]
+            counts = [runs.checks().state_of(held_as(job)).blocked_checks for _ in range(3)]
             handler.permits.release()
-            wait_until(lambda: runs.check(held_as(job)).blocked_checks >= 3)
+            wait_until(lambda: runs.checks().state_of(held_as(job)).blocked_checks >= 3)
     assert counts == [0, 0, 0]
 
 
