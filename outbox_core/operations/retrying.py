@@ -108,7 +108,7 @@ class Retry:
         }
 
 
-def refuse_early_runs(tenant: Tenant, rows: Sequence[StoredEffect], _request: OperatorRequest) -> SettleReport:
+def refuse_early_runs(tenant: Tenant, rows: Sequence[StoredEffect]) -> SettleReport:
     """Refuse the work that a worker would drop if it ran now. While it waits, its subscription can be restored."""
     reasons = unsubscribed(tenant, rows)
     return SettleReport(failed=len(reasons), failures=reasons)

@@ -129,7 +129,7 @@ class Accepter:
         refused = SettleReport()
         for tenant_id, of_tenant in by_tenant(list(filter(self._is_in_selected_wait, rows))).items():
             tenant = self._store.tenant(tenant_id)
-            report = with_retries(self._runtime, partial(refuse_early_runs, tenant, of_tenant, self._request))
+            report = with_retries(self._runtime, partial(refuse_early_runs, tenant, of_tenant))
             fit = [row for row in of_tenant if row.effect_id not in report.failures]
             changed |= self._change_in(tenant, fit)
             wanted += fit
