@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.dead_letters import SettleReport
-from outbox_core.engine.workflows.steps import CALLERS_UNDO, require_name
-from outbox_core.engine.workflows.store.after_error import done_after_error, failed_calls
+from outbox_core.engine.workflows.steps import require_name
+from outbox_core.engine.workflows.store.after_error import done_after_error, failed_calls, is_ended_by_undo
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import InvalidInputError
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.engine.model.stored_entries import StepEntry
     from outbox_core.engine.store.store import Tenant
 
 _LISTED = 10
@@ -99,7 +98,7 @@ class RetryReview:
         """
         for caller in self._tasks if any(one.undone_by for one in self._tasks[1:]) else ():
             for call in () if caller.undone_by else caller.still_set_aside:
-                if call.children and _is_ended_by_undo(self._store, call):
+                if call.children and is_ended_by_undo(self._store, call):
                     return (
                         f"in step {call.name!r}, {self._subject(caller)} has called a task that was undone and cannot "
                         "run again; retry it with --from-start, or with --from-step at an earlier step, or cancel it"
@@ -108,23 +107,6 @@ class RetryReview:
 
     def _subject(self, task: StoredEffect) -> str:
         return "it" if task.effect_id == self._task.effect_id else f"its called task {task.name} ({task.task_id})"
-
-
-def _is_ended_by_undo(store: Tenant, call: StepEntry) -> bool:
-    """Return whether a failed call has an undone task, and `restart_call` would not make a new call in its place."""
-    called = store.effects.relatives(call.children)
-    if called and all(one.undone_by for one in called):
-        chord = store.effects.chord(call.chord_id)
-        has_succeeded = chord is not None and any(part.succeeded for part in chord.parts.values())
-        return has_succeeded or any(undo.name == CALLERS_UNDO for one in called for undo in one.undos)
-    seen = set(call.children)
-    while not any(one.undone_by for one in called):
-        ids = {task_id for one in called for task_id in one.replaced_by} - seen
-        if not ids:
-            return False
-        seen |= ids
-        called = store.effects.relatives(sorted(ids))
-    return True
 
 
 def _as_shown(name: str) -> str:

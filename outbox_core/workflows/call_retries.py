@@ -11,10 +11,10 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import task_key
 from outbox_core.engine.model.outcomes import DropReason, TransitionValues
 from outbox_core.engine.workflows.chords import task_ids
-from outbox_core.engine.workflows.store.after_error import done_after_error
+from outbox_core.engine.workflows.store.after_error import done_after_error, failed_calls, is_ended_by_undo
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.engine.workflows.store.reruns import Rerun
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.workflows.calls import digests_of
 
 if TYPE_CHECKING:
@@ -83,8 +83,14 @@ def is_stopped_for_good(rows: Sequence[StoredEffect]) -> bool:
 
 
 def _check_restarted(run: ClaimedTask, tasks: Sequence[StoredEffect]) -> None:
-    """Fail a check if a called task has finished a step after its error, and no operator has named that step."""
+    """Fail a check if a called task has finished a step after its error, and no operator has named that step.
+
+    Raises DefinitiveError if a task could not continue its own call, because its caller might handle that new error.
+    """
     for task in tasks:
+        for caller in (task, *failed_calls(run.store, task)):
+            if not caller.undone_by and any(is_ended_by_undo(run.store, call) for call in caller.still_set_aside):
+                raise DefinitiveError(f"its task {caller.task_id} has called one that was undone and cannot run again")
         done = done_after_error(with_paged_steps(run.store, task))
         if done.refuses_retry and done.steps:
             detail = f"called task {task.name} is retried, although {done.steps[0]!r} has followed its error"

@@ -21,7 +21,7 @@ from outbox_core.engine.workflows.chords import task_ids
 from outbox_core.engine.workflows.steps import StepKind, Wait, wait_target
 from outbox_core.engine.workflows.store.reruns import reports_to
 from outbox_core.engine.workflows.store.undos import is_undone_if_cancelled
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.results import task_results
@@ -198,7 +198,11 @@ def _stored_call(log: StepLog, step: StoredStep, signature: Any, *, waits: bool)
         waiting = None
         if failed is not None and failed.chord_id:
             replay = "" if failed.replay == log.table.workflow.replay else log.table.workflow.replay
-            waiting = restart_call(log.run, failed, signature, transaction, replay)
+            try:
+                waiting = restart_call(log.run, failed, signature, transaction, replay)
+            except (InvalidInputError, DefinitiveError) as error:  # The task would take it for the call's own error.
+                log.gate.refuse(error)
+                raise
         if waiting is None:
             if failed is not None and failed.is_id_used:
                 raise InvalidInputError(

@@ -52,9 +52,9 @@ class RunGate:
         self.lost: ClaimLostError | None = None
         self.is_revoked: bool | None = None
         """Whether a run that has stopped was revoked, or None until that has been read."""
-        self.refusal: InvalidInputError | None = None
+        self.refusal: Exception | None = None
         """The error that fails the task, even if the task catches it."""
-        self.refused: dict[StepKey, InvalidInputError] = {}
+        self.refused: dict[StepKey, Exception] = {}
         """The refusals that were raised inside a step's function, whose value may therefore be wrong."""
 
     # The steps in progress
@@ -99,7 +99,7 @@ class RunGate:
 
     # Stopping
 
-    def refuse(self, error: InvalidInputError) -> InvalidInputError:
+    def refuse(self, error: Exception) -> Exception:
         """Make an error fail the task even if the task catches it, and return the error."""
         self.refusal = self.refusal or error
         if running := current_step.get():

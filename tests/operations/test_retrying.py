@@ -188,7 +188,7 @@ def test_a_count_leaves_out_an_undone_workflow(flows, cli):
         assert "it was undone, so it cannot run again" in output
 
 
-def fail_caller(flows, shape):
+def fail_caller(flows, shape, *, retries=False):
     """Fail the task "caller" with an undone workflow in its call, then fix that workflow. Return the fallbacks."""
     service = Service(flows)
     release_undone(service)
@@ -209,11 +209,14 @@ def fail_caller(flows, shape):
         try:
             task.step.call("order", calls[shape])
         except KeyError:
+            if retries and shape == "given undo":  # `autoretry_for` does not repeat such a call.
+                raise task.retry(countdown=60) from None
             raise
         except Exception as error:  # noqa: BLE001 - as in an application
             fallbacks.append(error)
 
-    flows._task("caller", caller).apply_async(task_id="caller")
+    options = {"autoretry_for": [KeyError], "default_retry_delay": 60} if retries else {}
+    flows._task("caller", caller, **options).apply_async(task_id="caller")
     flows.work()
     service.release(lambda _: None)
     return fallbacks
@@ -248,3 +251,13 @@ def test_a_call_that_an_undo_has_ended_can_only_be_restarted(flows, shape, resta
     assert query.change("retry", **OPERATOR, **restart).settled == 1
     flows.work()
     assert (outbox.task("caller").task.state, fallbacks) == ("succeeded", [])
+
+
+@pytest.mark.parametrize("shape", ["group", "chain", "nested", "replaced", "given undo"])
+def test_a_workflow_cannot_catch_the_refusal_of_its_own_retry(timed, kit, shape):
+    fallbacks = fail_caller(timed, shape, retries=True)
+    kit.run_for("5m")
+    task = timed.app.outbox.task("caller").task
+    assert (task.state, task.retries, len(fallbacks)) == ("failed", 1, 1)
+    assert str(fallbacks[0]) in task.error
+    assert "undo" in task.error

@@ -13,6 +13,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.engine.model.outcomes import DoneAfter
 from outbox_core.engine.model.states import State
 from outbox_core.engine.workflows.paths import step_label
+from outbox_core.engine.workflows.steps import CALLERS_UNDO
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -74,6 +75,23 @@ def failed_calls(store: Tenant, caller: StoredEffect) -> Iterator[StoredEffect]:
         tasks = [task for task in store.effects.relatives(sorted(ids)) if task.has_failed or task.replaced_by]
         yield from (task for task in tasks if not task.replaced_by)
         ids = {task_id for task in tasks for task_id in _restarted_by(task)} - seen
+
+
+def is_ended_by_undo(store: Tenant, call: StepEntry) -> bool:
+    """Return whether a failed call has an undone task, and `restart_call` would not make a new call in its place."""
+    called = store.effects.relatives(call.children)
+    if called and all(one.undone_by for one in called):
+        chord = store.effects.chord(call.chord_id)
+        has_succeeded = chord is not None and any(part.succeeded for part in chord.parts.values())
+        return has_succeeded or any(undo.name == CALLERS_UNDO for one in called for undo in one.undos)
+    seen = set(call.children)
+    while not any(one.undone_by for one in called):
+        ids = {task_id for one in called for task_id in one.replaced_by} - seen
+        if not ids:
+            return False
+        seen |= ids
+        called = store.effects.relatives(sorted(ids))
+    return True
 
 
 def _restarted_by(task: StoredEffect) -> set[str]:
