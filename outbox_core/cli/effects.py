@@ -22,8 +22,9 @@ from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.listing import list_effects
 from outbox_core.operations.masking import for_display
-from outbox_core.operations.tasks.lookup import find_task, with_all_steps
+from outbox_core.operations.tasks.lookup import find_task, with_all_steps, with_undone_secrets
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
+from outbox_core.tasks.display import name_mask
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def list_command(*, tenant: str, state: str | None, sub_id: str | None, after: s
             warn_if_unknown_tenant(outbox, tenant)
             if sub_id is not None and sub_id not in store.part(MongoSubscriptions).get([sub_id]):
                 say(f"tenant {tenant} has no subscription {sub_id!r}")
-    found = [StoredEffect(document) for document in page.rows]
+        found = with_undone_secrets(outbox.store, [StoredEffect(document) for document in page.rows])
     next_after = page.next_after or None
     if as_json:
         print_json({"effects": [_listed(effect) for effect in found], "next_after": next_after})
@@ -117,7 +118,7 @@ def show_effect(*, tenant: str | None, effect_id: str, as_json: bool) -> None:
     only counted without --json.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        effect = with_all_steps(outbox.store, _find(outbox, tenant, effect_id))
+        (effect,) = with_undone_secrets(outbox.store, [with_all_steps(outbox.store, _find(outbox, tenant, effect_id))])
     fields = for_display(effect.document)
     document = {"effect_id": effect.stored_id, **{name: value for name, value in fields.items() if name != "_id"}}
     document.setdefault("run", None)
@@ -166,7 +167,7 @@ def _table_row(effect: StoredEffect) -> tuple[object, ...]:
         None if placeholders else effect.seq,
         None if placeholders else effect.sub_id,
         effect.name or f"({effect.kind})",
-        f"pending ({effect.waits_for})" if suspended else effect.stored_state,
+        f"pending ({name_mask(effect)(effect.waits_for)})" if suspended else effect.stored_state,
         effect.outcome or None,
         effect.attempts,
         due if live else None,
@@ -180,6 +181,5 @@ def _listed(effect: StoredEffect) -> Mapping[str, Any]:
     fields = {**effect.document, "effect_id": effect.stored_id}
     if effect.waits_forever:
         fields["not_before"] = None
-    if not effect.is_suspended:
-        fields["waits_for"] = None
+    fields["waits_for"] = name_mask(effect)(effect.waits_for) if effect.is_suspended else None
     return {name: fields.get(name) for name in _LISTED}

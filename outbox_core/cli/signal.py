@@ -17,12 +17,13 @@ from outbox_core.cli.output import counted, print_result
 from outbox_core.cli.task_filter import TaskFilter, filter_options, report_unrelayed
 from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.redaction import REDACTED
 from outbox_core.common.terminal import Exit, say
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.workflows.paths import split_label
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
-from outbox_core.operations.tasks.signals import parse_value, send_audited
+from outbox_core.operations.tasks.signals import parse_value, require_unmasked, send_audited
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -98,9 +99,10 @@ def _signal_one(task_id: str, tenant: str | None, name: str, value: object, opti
             detail = outbox.task(task_id, tenant)
         except EffectNotFoundError as error:
             raise EffectNotFoundError(f"{error}; {_NEEDS_FILTER}") from None
+        require_unmasked(name, "a signal's name")
         wait = detail.explanation.wait
         if wait and not options.yes:
-            _check_name(name, wait.signal_names)
+            _check_name(name, tuple(one for one in wait.signal_names if REDACTED not in one))
         task = detail.task
         token = outbox.runtime.entropy.token()
         signal_id = token if options.signal_id is None else options.signal_id

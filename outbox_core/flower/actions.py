@@ -16,7 +16,6 @@ from outbox_core.engine.limits.controls import OVERRIDABLE
 from outbox_core.engine.model.dead_letters import SettleReport, delivery_of, require_rate
 from outbox_core.engine.model.operator_request import operator_request
 from outbox_core.engine.pauses.scopes import PauseKind, Scope
-from outbox_core.engine.workflows.steps import require_name
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.flower.display import short
 from outbox_core.flower.event_pages import event_filters, event_query
@@ -31,10 +30,9 @@ from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import task_scope
-from outbox_core.operations.tasks.signals import parse_value, send_audited
-from outbox_core.operations.tasks.workflow.calls import label_of
+from outbox_core.operations.tasks.signals import parse_value, require_unmasked, send_audited
 from outbox_core.subscriptions.bots import registry
-from outbox_core.tasks.display import MAX_PAYLOAD_CHARS
+from outbox_core.tasks.display import MAX_PAYLOAD_CHARS, name_mask
 from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.task import is_durable
@@ -146,7 +144,7 @@ class ActionPage(FormPage):
     def _restart_labels(self, detail: TaskDetail) -> list[str]:
         """Return the steps from which a task can be retried: its started calls, and the finished steps."""
         rows = rows_by_id(self.outbox.store, [detail.task.effect_id])
-        failed = [label_of(step) for row in rows for step in row.set_aside_steps if step.started_id]
+        failed = [name_mask(row)(step.label) for row in rows for step in row.set_aside_steps if step.started_id]
         started = [call.label for call in detail.explanation.started]
         return list(dict.fromkeys([*failed, *started, *(step.label for step in detail.explanation.steps)]))
 
@@ -255,7 +253,7 @@ class ActionPage(FormPage):
 
     def _signal(self) -> _Action:
         target = self.filters("id", "tenant", "signal")
-        name = require_name(self.given("signal"), "signal")
+        name = require_unmasked(self.given("signal"), "signal")
         value = parse_value(self.given("value") or "null", 'text needs double quotes, as in "yes"')
         task = self.outbox.task(self.given("id"), self.given("tenant") or None).task
         signal_id = secrets.token_hex(8)

@@ -8,15 +8,13 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.engine.model.states import FAIL, RECLAIM, REPLAY, RETRY, RETRY_TASK, SUSPEND
-from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.steps import REVOKED, describe_started, describe_steps, describe_wait, sources_text
-from outbox_core.operations.tasks.workflow.calls import label_of
-from outbox_core.tasks.display import one_line
+from outbox_core.tasks.display import name_mask, one_line
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.engine.model.stored import StoredEffect
@@ -62,19 +60,20 @@ def steps_of(task: StoredTask, effect: StoredEffect, now: datetime, earlier: Ear
     finished = deque(describe_steps(effect, now, earlier))
     off_path = _off_path(effect)
     stored = effect.steps
-    started = {call.label: call for call in describe_started(effect)}
+    started = {call.call_id: call for call in describe_started(effect)}
     wait = describe_wait(effect)
+    mask = name_mask(effect)
     steps = []
     for position, entry in earlier.later_steps(effect).items():
-        if finished and finished[0].label == label_of(entry):
+        if finished and finished[0].label == mask(entry.label) and (entry.has_result or entry.kind == StepKind.SLEEP):
             step = _finished(entry, finished.popleft())
-        elif entry.is_in_progress and (call := started.get(label_of(entry))):
+        elif entry.is_in_progress and (call := started.get(one_line(entry.started_id))):
             step = _in_progress(entry, call, wait)
         else:
-            step = _open(entry, task, stored)
+            step = _open(entry, task, stored, mask)
         steps.append(replace(step, state=off_path.get(position, step.state)))
-    labels = {step.label for step in steps}
-    steps += [_set_aside(entry) for entry in effect.set_aside_steps if label_of(entry) not in labels]
+    labels = {entry.label for entry in earlier.later_steps(effect).values()}
+    steps += [_set_aside(entry, mask) for entry in effect.set_aside_steps if entry.label not in labels]
     return _with_retries(_with_failure(steps, task, effect), retries_of(effect))
 
 
@@ -145,12 +144,12 @@ def _in_progress(entry: StepEntry, call: StartedCall, wait: WaitSummary | None) 
     )
 
 
-def _open(entry: StepEntry, task: StoredTask, stored: Mapping[str, StepEntry]) -> Step:
-    names = [one_line(name) for name in entry.signal_names]
-    calls = [label_of(stored[position]) for position in entry.awaited if position in stored]
+def _open(entry: StepEntry, task: StoredTask, stored: Mapping[str, StepEntry], mask: Callable[[str], str]) -> Step:
+    names = [mask(name) for name in entry.signal_names]
+    calls = [mask(stored[position].label) for position in entry.awaited if position in stored]
     sources = sources_text(names, calls) if calls else " or ".join(map(repr, names))
     return Step(
-        label=label_of(entry),
+        label=mask(entry.label),
         state="not finished" if task.finished_at else "suspended",
         kind=one_line(entry.kind),
         began=entry.began or entry.at,
@@ -166,7 +165,7 @@ def _off_path(effect: StoredEffect) -> dict[str, str]:
     """Return the states of the steps to which the latest run did not return, by position."""
     states = dict.fromkeys(effect.unreached_steps, "not required")
     for position, entry in effect.steps.items():
-        if effect.skipped_wait and step_label(entry.name, entry.number) == effect.skipped_wait:
+        if effect.skipped_wait and entry.label == effect.skipped_wait:
             states[position] = "skipped"
     if position := _held_position(effect):
         states[position] = "held"
@@ -182,9 +181,9 @@ def _held_position(effect: StoredEffect) -> str:
     return named.get(wait.number or max(named, default=0), "")
 
 
-def _set_aside(entry: StepEntry) -> Step:
+def _set_aside(entry: StepEntry, mask: Callable[[str], str]) -> Step:
     return Step(
-        label=label_of(entry),
+        label=mask(entry.label),
         state="failed",
         kind=one_line(entry.kind),
         began=entry.began,

@@ -177,12 +177,12 @@ class Tree:
     def _task_rows(self, task: Node, depth: int) -> list[Row]:
         """Return a task's steps in order, with its other calls and the actions among them by time, then its undos."""
         steps = self._steps.get(task.id, ())
-        labels = {step.label for step in steps}
-        calls = {child.step: child for child in self._children[task.id] if child.step in labels}
-        others = [child for child in self._children[task.id] if calls.get(child.step) is not child]
+        chord_ids = {step.chord_id for step in steps}
+        calls = {child.id: child for child in self._children[task.id] if child.step and child.id in chord_ids}
+        others = [child for child in self._children[task.id] if child.id not in calls]
         undos = [child for child in others if child.undo_of]
         others = [child for child in others if not child.undo_of]
-        shown = self._shown_parts(task, [_with_members(step, calls.get(step.label)) for step in steps], calls)
+        shown = self._shown_parts(task, [_with_members(step, calls.get(step.chord_id)) for step in steps], calls)
         left_out = len(steps) - sum(len(_steps_in(part)) for part in shown)
         counts = {"unread": self._unread.get(task.id, 0), "earlier": left_out}
         rows = [Row(kind=kind, depth=depth, node=task, count=count) for kind, count in counts.items() if count]
@@ -210,7 +210,7 @@ class Tree:
         return [*earlier[:limit], *parts[-limit:]]
 
     def _leads_to_asked(self, part: Step | Turn, calls: Mapping[str, Node]) -> bool:
-        return any(self._contains_asked(calls[step.label]) for step in _steps_in(part) if step.label in calls)
+        return any(self._contains_asked(calls[one.chord_id]) for one in _steps_in(part) if one.chord_id in calls)
 
     def _contains_asked(self, node: Node) -> bool:
         below = (*self._children[node.id], *self._links[node.id])
@@ -228,7 +228,7 @@ class Tree:
         return [replace(row, fold_id=fold_id) for row in rows]
 
     def _step_rows(self, task: Node, step: Step, calls: Mapping[str, Node], depth: int) -> list[Row]:
-        call = calls.get(step.label)
+        call = calls.get(step.chord_id)
         members = self._member_rows(call, depth + 1) if call else []
         links = self._rows_of(self._links[call.id], depth + 1) if call else []
         own = Row(kind="step", depth=depth, step=step, node=call, count=len(members), task_id=task.id)

@@ -17,7 +17,7 @@ from outbox_core.flower.timeline import Timeline
 from outbox_core.flower.tree import Tree, lone_node
 from outbox_core.operations.explain.history import describe_effect
 from outbox_core.operations.tasks.latest_steps import with_latest_steps
-from outbox_core.operations.tasks.lookup import rows_by_id
+from outbox_core.operations.tasks.lookup import rows_by_id, with_undone_secrets
 from outbox_core.operations.tasks.workflow import member_page, view_workflow
 from outbox_core.operations.tasks.workflow.model import BY_URGENCY
 
@@ -65,7 +65,8 @@ def tree_variables(
     if detail:  # A task that was replaced has steps, although its node stands for the replacement.
         tasks.setdefault(detail.task.task_id, detail.task)
     now = outbox.store.maintenance.now()
-    stored = {row.effect_id: row for row in rows_by_id(outbox.store, {task.effect_id for task in tasks.values()})}
+    rows = rows_by_id(outbox.store, {task.effect_id for task in tasks.values()})
+    stored = {row.effect_id: row for row in with_undone_secrets(outbox.store, rows)}
     tasks = {task_id: task for task_id, task in tasks.items() if task.effect_id in stored}
     steps, unread = {}, {}
     for task_id, task in tasks.items():

@@ -15,7 +15,7 @@ from outbox_core.operations.explain.steps import describe_signals, unread_signal
 from outbox_core.operations.started_calls import acceptance_warnings
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.unsubscribed import unsubscribed
-from outbox_core.tasks.display import one_line
+from outbox_core.tasks.display import name_mask, one_line
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -65,10 +65,10 @@ def _next_run(task: StoredEffect) -> str:
     wait = task.open_wait
     if wait is None:
         return "will run each step of the new code that has not finished under its current name"
-    label = repr(one_line(wait.label))
+    label = repr(name_mask(task)(wait.label))
     if wait.held_at == END:
         return f"will end without returning to the wait {label}"
-    first = f"will go on with {one_line(wait.held_at)}" if wait.held_at else "will run the new code"
+    first = f"will go on with {name_mask(task)(wait.held_at)}" if wait.held_at else "will run the new code"
     return f"{first}, and will return to the wait {label} only if the new code still reaches it"
 
 

@@ -7,11 +7,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.redaction import without_values
 from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.workflows.steps import require_name
 from outbox_core.engine.workflows.store.after_error import done_after_error, failed_calls, is_ended_by_undo
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.display import hidden_in_message, name_mask
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -43,7 +45,7 @@ class RetryReview:
         self._store = store
         self._task = task
         # A retry from a step cancels the failed calls.
-        tasks = [task] if forgotten else [task, *failed_calls(store, task)]
+        tasks = [task] if forgotten else [task, *failed_calls(store, task, with_message=True)]
         self._tasks = [with_paged_steps(store, one) for one in tasks]
         self.called = [one.effect_id for one in tasks[1:]]
         """The failed tasks that run again with it."""
@@ -52,7 +54,10 @@ class RetryReview:
         """The tasks of which the operator has named every such step."""
         for one in self._tasks:
             done = done_after_error(one, forgotten)
-            if unnamed := tuple(name for name in done.steps if _as_shown(name) not in despite):
+            masked = _masked(one, done.steps)
+            if unnamed := tuple(
+                masked[name] for name in masked if {_as_shown(name), _as_shown(masked[name])}.isdisjoint(despite)
+            ):
                 self._open.append(_Finding(one, unnamed, done.refuses_retry))
             elif done.steps:
                 self.accepted.append(one)
@@ -65,9 +70,11 @@ class RetryReview:
     @property
     def names(self) -> set[str]:
         """The names that `despite` may have."""
-        finished = {step.name for task in self._tasks for step in task.steps.values() if step.has_worked}
-        listed = {name for task in self._tasks for name in done_after_error(task).steps}
-        return set(map(_as_shown, finished | listed))
+        names: set[str] = set()
+        for task in self._tasks:
+            finished = (step.name for step in task.steps.values() if step.has_worked)
+            names.update(*_masked(task, (*finished, *done_after_error(task).steps)).items())
+        return set(map(_as_shown, names))
 
     @property
     def problem(self) -> str:
@@ -100,13 +107,19 @@ class RetryReview:
             for call in () if caller.undone_by else caller.still_set_aside:
                 if call.children and is_ended_by_undo(self._store, call):
                     return (
-                        f"in step {call.name!r}, {self._subject(caller)} has called a task that was undone and cannot "
-                        "run again; retry it with --from-start, or with --from-step at an earlier step, or cancel it"
+                        f"in step {name_mask(caller)(call.name)!r}, {self._subject(caller)} has called a task that was "
+                        "undone and cannot run again; retry it with --from-start, or with --from-step at an earlier "
+                        "step, or cancel it"
                     )
         return ""
 
     def _subject(self, task: StoredEffect) -> str:
         return "it" if task.effect_id == self._task.effect_id else f"its called task {task.name} ({task.task_id})"
+
+
+def _masked(task: StoredEffect, names: Iterable[str]) -> dict[str, str]:
+    secrets = hidden_in_message(task.message)
+    return {name: without_values(name, secrets) for name in names}
 
 
 def _as_shown(name: str) -> str:

@@ -15,6 +15,7 @@ from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.stored import EVENT_FIELDS, StoredEffect
 from outbox_core.engine.model.stored_entries import read_run_times
 from outbox_core.engine.workflows.steps import DELIVER
+from outbox_core.engine.workflows.store.paths_codec import TARGET_LABEL
 from outbox_core.tasks.display import EMBEDDED, hidden_in_task, hides_arguments, json_text, parameters_of, read_error
 
 _HIDDEN = "(hidden)"
@@ -78,7 +79,16 @@ def for_display(document: Mapping[str, Any]) -> Mapping[str, Any]:
             shown[field] = redact_text(shown[field], secrets)
     if effect.waits_forever:
         shown["not_before"] = None
-    return shown
+    return {name: _masked_names(value, secrets) for name, value in shown.items()} if secrets else shown
+
+
+def _masked_names(value: object, secrets: list[str]) -> object:
+    """The label for metrics is left out, because what remains of a secret in it cannot be recognized."""
+    if isinstance(value, Mapping):
+        return {name: _masked_names(item, secrets) for name, item in value.items() if name != TARGET_LABEL}
+    if isinstance(value, list):
+        return [_masked_names(item, secrets) for item in value]
+    return without_values(value, secrets) if isinstance(value, str) else value
 
 
 def _with_run_times(stored: Mapping[str, Any]) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from outbox_core.operations.explain.steps import positions_from
 from outbox_core.operations.started_calls import restart_problem
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.unsubscribed import unsubscribed
+from outbox_core.tasks.display import name_mask
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ class Retry:
         """Return the name of a finished step that the request would forget, although its work has an undo."""
         undone = {undo.step_key for undo in task.undos}
         steps = [step for at, step in task.steps.items() if self._is_forgotten(at)]
-        return next((step.name for step in steps if step.value and (step.name, step.number) in undone), "")
+        return name_mask(task)(next((one.name for one in steps if one.value and (one.name, one.number) in undone), ""))
 
     def forgotten_signals(self, task: StoredEffect) -> dict[int, Signal]:
         """Return the signals that have moved to the steps which the request would forget, by position."""

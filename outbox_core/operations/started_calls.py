@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.states import State
-from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.store.pages import with_paged_steps
+from outbox_core.tasks.display import name_mask
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -40,7 +40,8 @@ def restart_problem(store: Tenant, task: StoredEffect, positions: Sequence[int])
     """
     for step in task.still_set_aside:
         if step.started_id and step.position < min(positions, default=0):
-            return f"its call {_label(step)!r} was started earlier, and has failed; retry as it is, or from that step"
+            label = name_mask(task)(step.label)
+            return f"its call {label!r} was started earlier, and has failed; retry as it is, or from that step"
     seen = {task.task_id}
     callers = [(task, positions)]
     while callers:
@@ -48,7 +49,7 @@ def restart_problem(store: Tenant, task: StoredEffect, positions: Sequence[int])
         calls = forgotten_calls(caller, forgotten)
         ids = {*caller.replaced_by, *(task_id for call in calls for task_id in call.children)} - seen
         seen |= ids
-        called = store.effects.relatives(sorted(ids)) if ids else []
+        called = store.effects.relatives(sorted(ids), with_message=True) if ids else []
         unfinished = {one.task_id for one in called if one.is_unfinished or one.is_continued}
         # A call that is set aside has no result either, and a stopped task takes none.
         without_result = caller.waiting_calls if caller.state == State.FAILED else ()
@@ -56,7 +57,8 @@ def restart_problem(store: Tenant, task: StoredEffect, positions: Sequence[int])
             running = [task_id for task_id in call.children if task_id in unfinished]
             if running or call in without_result:
                 remedy = f", or cancel {_some(running)}" if running else ""
-                return f"the started call {_label(call)!r} has not ended, so it would run twice; let it end{remedy}"
+                label = name_mask(caller)(call.label)
+                return f"the started call {label!r} has not ended, so it would run twice; let it end{remedy}"
         callers += [(with_paged_steps(store, one), ()) for one in called if one.has_failed or one.replaced_by]
     return ""
 
@@ -69,10 +71,6 @@ def acceptance_warnings(tasks: Iterable[StoredEffect]) -> tuple[str, ...]:
         "but is not awaited; `outbox tasks show` lists them"
         for name in names
     )
-
-
-def _label(step: StepEntry) -> str:
-    return step_label(step.name, step.number)
 
 
 def _some(task_ids: Sequence[str]) -> str:

@@ -46,7 +46,10 @@ MAX_PAYLOAD_CHARS = 20_000
 """A page cuts arguments, results and event data at this length. Arguments are indented only if they still fit."""
 
 STEP_SECRETS = "outbox_secrets"
-"""The field of a step's outline that has the secrets in its chunks, which are not read for display."""
+"""The field of a step's outline that has the secrets in its chunks, which are not read for display.
+
+`with_undone_secrets` also adds it to a call that is displayed.
+"""
 
 _REPRS = frozenset({"argsrepr", "kwargsrepr"})
 _MAX_LINE_CHARS = 200
@@ -66,7 +69,8 @@ def masked_parameters(parameters: Sequence[str], request: Mapping[str, Any]) -> 
 def hidden_in(call: Mapping[str, Any]) -> list[str]:
     """Return the values of a call's secret arguments."""
     args = call.get("args")
-    return hidden_values(args if isinstance(args, list) else [], call.get("kwargs"), parameters_of(call))
+    kwargs = [call.get("kwargs"), {STEP_SECRETS: call[STEP_SECRETS]}] if STEP_SECRETS in call else call.get("kwargs")
+    return hidden_values(args if isinstance(args, list) else [], kwargs, parameters_of(call))
 
 
 def hidden_in_message(message: str) -> list[str]:
@@ -130,6 +134,12 @@ def one_line(text: str) -> str:
     """Return text as one short line. It is redacted first, because a cut secret is not recognized."""
     line = " ".join(encodable(redact(text)).split())
     return line if len(line) <= _MAX_LINE_CHARS else line[: _MAX_LINE_CHARS - 1] + "…"
+
+
+def name_mask(task: StoredEffect) -> Callable[[str], str]:
+    """Return a function that shows a name of the task's steps or signals as one line, without its secret arguments."""
+    secrets = hidden_in_message(task.message)
+    return lambda name: one_line(without_values(name, secrets))
 
 
 def leading_line(value: object, redacted_text: Callable[[Any], str]) -> str:

@@ -151,7 +151,7 @@ class OtelSpans(Spans):
             for member in members:
                 if span := self._runs.pop(member).span:
                     outcome = member.result.outcome
-                    span.end(failure_of(member.effect, outcome), outcome_attributes(outcome))
+                    span.end(failure_of(member.effect, outcome), outcome_attributes(outcome, member.result.hidden))
 
     @contextmanager
     def run(self, job: TracedJob, name: str) -> Iterator[None]:

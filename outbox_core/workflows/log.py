@@ -16,6 +16,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.copying import replaced
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import DEFAULT_EVENT_BYTES
+from outbox_core.common.redaction import without_values
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.chunks import is_large
 from outbox_core.engine.model.outcomes import Suspended
@@ -37,7 +38,7 @@ from outbox_core.engine.workflows.store.pages import with_pages
 from outbox_core.engine.workflows.versions import version_of
 from outbox_core.errors import InvalidInputError, RetryLater, StrictModeError
 from outbox_core.tasks import framework
-from outbox_core.tasks.current import current_step
+from outbox_core.tasks.current import current_attempt, current_step
 from outbox_core.tasks.sending.block import current_batch
 from outbox_core.workflows.arguments import ArgumentChecks
 from outbox_core.workflows.branch_order import BranchOrder
@@ -107,6 +108,7 @@ class StepLog:
         self.identity = join_key(effect_id, workflow.replacement) if workflow.replacement else effect_id
         self._is_leaving = is_leaving
         self._transaction = transaction
+        self._hidden = run.job.result.hidden = attempt.hidden if (attempt := current_attempt.get()) else ()
         self._is_replaced = False
         request = task.request
         self._chained_request = request if request.chain else None
@@ -314,9 +316,10 @@ class StepLog:
         """
         own = self.table.options.get(step.key)
         label = step.label
+        shown = without_values(label, self._hidden) if self._hidden else label
         try:
             with repairing_connections(own.soft_time_limit if own else None, self.run.runtime.clock):
-                tokens = current_step.set((self, step)), current_batch.set(None), logged_step.set(label)
+                tokens = current_step.set((self, step)), current_batch.set(None), logged_step.set(shown)
                 of_output = self.output.enter(label)
                 try:
                     with self._spans.inside(step) if self._spans else _UNTRACED:

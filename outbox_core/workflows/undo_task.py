@@ -75,7 +75,8 @@ def _call_all(self: Any, run: ClaimedTask, task: StoredEffect, stored: Workflow)
     handler = self.app.outbox.tasks.get(task.name)
     serializer = handler.task.serializer if handler else self.app.conf.task_serializer
     workflow = with_pages(run.store.effects.chunks, stored)  # A release may have added an undo to a moved step.
-    signatures = UndoSignatures(self.app, run.store, workflow, serializer, hidden_in_message(task.message))
+    self.attempt.hidden = run.job.result.hidden = hidden_in_message(task.message)  # They may be in the undos' names.
+    signatures = UndoSignatures(self.app, run.store, workflow, serializer, self.attempt.hidden)
     with assigned(acting_for_tags, read_tags(task.tag_entries)):
         errors = [error for undo in _due_undos(task, stored) if (error := _call(self, signatures, undo))]
     if errors:

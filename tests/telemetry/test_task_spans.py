@@ -344,7 +344,9 @@ def test_no_span_has_a_secret_argument_that_is_in_a_steps_name(timed, kit, trace
     assert traces.steps() == [("charge ***", None), ("rest ***", None), ("confirm ***", None)]
     assert traces.named("outbox run")[0].attributes["outbox.waits_for"] == "sleep:rest ***"
     assert traces.one("outbox undo").name == "outbox undo charge ***"
-    assert "hunter2" not in "".join(span.to_json() for span in traces.named(("outbox run", "outbox step")))
+    assert "hunter2" not in "".join(
+        span.to_json() for span in traces.named(("outbox run", "outbox step", "outbox undo"))
+    )
 
 
 SECRET_STEPS = {

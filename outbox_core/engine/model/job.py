@@ -51,6 +51,8 @@ class Result:
     """The steps that are removed with the outcome."""
     path: PathChange | None = None
     """What the outcome changes about the task's open wait and patches."""
+    hidden: Sequence[str] = field(default=(), repr=False)
+    """The secret arguments of a task with steps, which its span must not show."""
     has_steps: bool = False
     """Whether the task has used steps, and so may have signals that it has not read."""
     children: Sequence[str] | None = None

@@ -142,6 +142,11 @@ class StepEntry:
     number = stored_field(stored_count, "number")
     """The number that distinguishes it from other steps with the same name."""
 
+    @property
+    def label(self) -> str:
+        """Its name, with its number if it is repeated. It may contain a secret argument."""
+        return step_label(self.name, self.number)
+
     reply_to = stored_field(stored_text, "reply_to")
     """The id of the signal that it answers."""
 

@@ -6,7 +6,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.common.redaction import redact
+from outbox_core.common.redaction import redact, without_values
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.outcomes import Crashed, Delivered, Dropped, Failed, Hung, Retried, Suspended
 from outbox_core.engine.workflows.steps import StepKind
@@ -69,15 +69,15 @@ def failure_of(effect: Effect, outcome: Outcome | None) -> Failed | None:
             return None
 
 
-def outcome_attributes(outcome: Outcome | None) -> dict[str, str]:
-    """Return how a run has ended, and what a suspended task waits for."""
+def outcome_attributes(outcome: Outcome | None, hidden: Iterable[str]) -> dict[str, str]:
+    """Return how a run has ended, and what a suspended task waits for, without the `hidden` values."""
     match outcome:
         case Delivered():
             return {"outbox.outcome": "succeeded"}
         case Dropped(reason=reason):
             return {"outbox.outcome": reason.value}
         case Suspended(wait=wait) if wait.target:
-            return {"outbox.outcome": "suspended", "outbox.waits_for": redact(wait.target)}
+            return {"outbox.outcome": "suspended", "outbox.waits_for": redact(without_values(wait.target, hidden))}
         case Crashed() | Hung():
             return {"outbox.outcome": "failed"}
         case _:

@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.redaction import redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import State
-from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.signal_lines import line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.model import QuestionSummary, SignalSummary, StartedCall, StepSummary, WaitSummary
-from outbox_core.tasks.display import hidden_in_task, hides_arguments, one_line, read_error
+from outbox_core.tasks.display import hidden_in_task, hides_arguments, name_mask, one_line, read_error
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.model.stored_entries import SignalEntry, StepEntry
@@ -62,6 +61,7 @@ def describe_steps(
     signals = task.signals
     asked = {signal.signal_id: signal.name for signal in signals.values()}
     until = task.done_at or now
+    mask = name_mask(task)
     finished = []
     unreached = task.unreached_steps
     revoked = task.revoked_calls
@@ -80,13 +80,13 @@ def describe_steps(
             continue
         began = step.began
         error_class, error = read_error(step.error, secrets) if step.has_error else ("", "")
-        note = _note(step, signals)
+        note = _note(step, signals, mask)
         if step.started_id and step.has_error and (step.name, step.number) in revoked:
             note = REVOKED
         elif step.started_id and step.has_error and not step.caught and task.state != State.DONE:
             note = "not raised in the workflow yet"
         summary = StepSummary(
-            label=_label(step),
+            label=mask(step.label),
             kind=one_line(step.kind),
             at=at,
             value="" if hidden else value,
@@ -109,22 +109,27 @@ def positions_from(task: StoredEffect, label: str) -> tuple[int, ...]:
     """
     steps = {step.position: step for step in task.still_set_aside if step.started_id}
     steps |= {int(position): step for position, step in task.steps.items() if position.isdecimal()}
-    return tuple(dropwhile(lambda position: _label(steps[position]) != label, sorted(steps)))
+    first = find_step(task, [steps[position] for position in sorted(steps)], label)
+    return tuple(dropwhile(lambda position: steps[position] is not first, sorted(steps)))
 
 
-def _label(step: StepEntry) -> str:
-    return one_line(step_label(step.name, step.number))
+def find_step(task: StoredEffect, steps: Collection[StepEntry], label: str) -> StepEntry | None:
+    """Return the first step with a real or masked label, or None if masking has given that label to different steps."""
+    mask = name_mask(task)
+    found = [step for step in steps if label in {one_line(step.label), mask(step.label)}]
+    return found[0] if len({one_line(step.label) for step in found}) == 1 else None
 
 
 def describe_signals(task: StoredEffect, waiting: Sequence[Signal] = ()) -> tuple[SignalSummary, ...]:
     """Return the signals of a task's window that no wait has taken, oldest first, and then the `waiting` ones."""
     hidden = hides_arguments(task)
     taken = {step.signal_position for step in task.steps.values()}
+    mask = name_mask(task)
     unread: list[SignalEntry | Signal] = [signal for at, signal in task.signals.items() if at not in taken]
     return tuple(
         SignalSummary(
             signal_id=one_line(signal.signal_id),
-            name=one_line(signal.name),
+            name=mask(signal.name),
             value="" if hidden else one_line(signal_value(signal.value, signal.name, ())),
         )
         for signal in (*unread, *waiting)
@@ -166,15 +171,16 @@ def describe_questions(task: StoredEffect, earlier: EarlierSteps = NONE_EARLIER)
     hidden = hides_arguments(task)
     secrets = [*earlier.secrets, *hidden_in_task(task)]
     taken = {step.signal_position for step in task.steps.values()}
+    mask = name_mask(task)
     questions = []
     for position in (*waiting, *answered):
         signal = signals[position]
         reply = replies.get(signal.signal_id)
         question = QuestionSummary(
             signal_id=one_line(signal.signal_id),
-            name=one_line(signal.name),
+            name=mask(signal.name),
             value="" if hidden else one_line(signal_value(signal.value, signal.name, secrets)),
-            state=(_note(reply, signals) or "answered") if reply else "read" if position in taken else "unread",
+            state=(_note(reply, signals, mask) or "answered") if reply else "read" if position in taken else "unread",
             reply=one_line(step_value(reply, signal.name, signals, secrets)) if reply and not hidden else "",
         )
         questions.append(question)
@@ -208,10 +214,11 @@ def describe_started(task: StoredEffect) -> tuple[StartedCall, ...]:
     if not calls or task.state == State.DONE or task.undone_by:
         return ()
     awaited = awaited_calls(task)
+    mask = name_mask(task)
     revoked = task.revoked_calls
     return tuple(
         StartedCall(
-            label=_label(step),
+            label=mask(step.label),
             call_id=one_line(step.started_id),
             began=step.began,
             is_awaited=position in awaited,
@@ -223,7 +230,7 @@ def describe_started(task: StoredEffect) -> tuple[StartedCall, ...]:
 
 def started_labels(task: StoredEffect) -> tuple[str, ...]:
     """Return the labels of the started calls that a task waits for."""
-    return tuple(_label(call) for call in awaited_calls(task).values() if call.started_id)
+    return tuple(map(name_mask(task), (call.label for call in awaited_calls(task).values() if call.started_id)))
 
 
 def sources_text(signal_names: Sequence[str], calls: Sequence[str]) -> str:
@@ -243,17 +250,18 @@ def describe_wait(task: StoredEffect) -> WaitSummary | None:
     _position, step = waiting_step(task) or ("", None)
     names = step.signal_names if step else []
     calls = awaited_calls(task).values() if kind == StepKind.CALL else ()
+    mask = name_mask(task)
     wait = WaitSummary(
-        signal_names=tuple(map(one_line, [name] if kind == StepKind.WAIT_FOR else names)),
+        signal_names=tuple(map(mask, [name] if kind == StepKind.WAIT_FOR else names)),
         kind=one_line(kind),
-        name=one_line(name),
+        name=mask(name),
         until=None if task.waits_forever else task.not_before,
         children=tuple(one_line(child) for call in calls if not call.has_result for child in call.children),
         calls=started_labels(task),
     )
     if task.open_wait and task.open_wait.held_at:
         timeout = step.until if step else None
-        return replace(wait, until=timeout, held_at=one_line(task.open_wait.held_at), next_try=task.not_before)
+        return replace(wait, until=timeout, held_at=mask(task.open_wait.held_at), next_try=task.not_before)
     return wait
 
 
@@ -273,12 +281,12 @@ def step_value(step: StepEntry, name: str, signals: Mapping[str, SignalEntry], s
     return _value_text(values[0], name, secrets)
 
 
-def _note(step: StepEntry, signals: Mapping[str, SignalEntry]) -> str:
+def _note(step: StepEntry, signals: Mapping[str, SignalEntry], mask: Callable[[str], str]) -> str:
     if step.kind == StepKind.RECEIVE and step.value:
         timeout = "timed out, so it closed the inbox" if step.closes else "timed out"
-        return f"call {one_line(step.chosen)!r}" if step.chosen else timeout
+        return f"call {mask(step.chosen)!r}" if step.chosen else timeout
     if step.kind == StepKind.RECEIVE and (signal := signals.get(step.signal_position or "")):
-        return f"signal {one_line(signal.name)!r}"
+        return f"signal {mask(signal.name)!r}"
     if step.kind == StepKind.REPLY and read_message(step.value).get("is_error"):
         return "refused"
     return "started" if step.kind == StepKind.START and step.value else ""

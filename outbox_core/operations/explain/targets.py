@@ -61,11 +61,11 @@ from outbox_core.operations.listing import event_id_of
 from outbox_core.subscriptions.backfill import launch_ids_of
 from outbox_core.subscriptions.matching import MATCHING_SKIPS
 from outbox_core.subscriptions.store.subscriptions import MongoSubscriptions
-from outbox_core.tasks.display import one_line
+from outbox_core.tasks.display import name_mask, one_line
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.common.limits import Limits
     from outbox_core.engine.model.stored import StoredEffect
@@ -217,7 +217,8 @@ def explain_stored(
         effect = describe_effect(stored, context.now, waits, run)
     run_summary = None if run is None else describe_run(run)
     records = store.part(MongoAuditLog).rows(subject=effect_id, limit=_MAX_AUDIT_RECORDS)
-    asked = tuple(map(_operator_action, reversed(records)))
+    mask = name_mask(stored) if stored else one_line
+    asked = tuple(_operator_action(record, mask) for record in reversed(records))
     if effect is not None:
         effect = _with_restarts(effect, asked)
     return EffectExplanation(
@@ -239,7 +240,7 @@ def explain_stored(
         wait=describe_wait(stored) if stored else None,
         status=status,
         reasons=reasons,
-        skipped_wait=one_line(stored.skipped_wait) if stored else "",
+        skipped_wait=mask(stored.skipped_wait) if stored else "",
         patches=describe_patches(stored) if stored else {},
     )
 
@@ -280,14 +281,14 @@ def _with_restarts(effect: EffectSummary, audited: Sequence[OperatorAction]) -> 
     return replace(effect, asked=tuple(restarts.get(action.operation, action) for action in effect.asked))
 
 
-def _operator_action(record: AuditRecord) -> OperatorAction:
+def _operator_action(record: AuditRecord, mask: Callable[[str], str]) -> OperatorAction:
     what = _AUDITED.get(record.code, record.code)
     if record.detail.get("from_start"):
         what = f"{_RESTARTED} start"
     elif step := record.detail.get("from_step"):
-        what = f"{_RESTARTED} step {step!r}"
+        what = f"{_RESTARTED} step {mask(str(step))!r}"
     elif record.code == AUDIT_WAIT_ENDED:
-        what = f"{_WOKEN} {one_line(str(record.detail.get('step')))!r}"
+        what = f"{_WOKEN} {mask(str(record.detail.get('step')))!r}"
     elif record.detail.get("accept_changes"):
         what = ACCEPTED
     elif record.detail.get("without_undo"):

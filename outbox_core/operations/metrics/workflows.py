@@ -6,11 +6,14 @@ from collections import Counter
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar
 
+from outbox_core.common.redaction import without_values
 from outbox_core.engine.telemetry.labels import without_ids
 from outbox_core.engine.telemetry.meters import REST
 from outbox_core.engine.telemetry.task_runs import MAX_SERIES, By, WorkflowMetrics
 from outbox_core.operations.metrics.store.workflows import MongoWorkflowCounts
+from outbox_core.operations.tasks.lookup import rows_by_id, with_undone_secrets
 from outbox_core.operations.tasks.summary import EXPORT_BUDGET
+from outbox_core.tasks.display import hidden_in_message
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -43,10 +46,17 @@ def workflow_metrics(store: Store, tasks: TaskMetrics, now: datetime) -> Workflo
     for one in windows:
         name = labels.get(one.name, REST)
         held[name] += one.held
-        for position, (target, since) in enumerate(one.waits):
+        calls = (
+            with_undone_secrets(store, rows_by_id(store, [effect_id for *_, effect_id in one.waits]))
+            if one.name in labels
+            else ()
+        )
+        secrets = {call.effect_id: hidden_in_message(call.message) for call in calls}
+        for position, (target, since, effect_id) in enumerate(one.waits):
             kind, _, step = target.partition(":")
-            has_label = position < MAX_STEP_LABELS and one.name in labels
-            _keep_longest(waits, (name, kind, without_ids(step) if has_label else REST), now - since)
+            has_label = position < MAX_STEP_LABELS and effect_id in secrets
+            label = without_ids(without_values(step, secrets[effect_id])) if has_label else REST
+            _keep_longest(waits, (name, kind, label), now - since)
     for place, found in (("window", windows), ("line", counts.lines(EXPORT_BUDGET))):
         for one in found:
             key = (one.name if place == "line" else labels.get(one.name, REST), place)

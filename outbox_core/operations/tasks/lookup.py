@@ -7,15 +7,18 @@ from collections import defaultdict
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import TASKS, is_event_id, is_id, is_text, split_key
+from outbox_core.common.ids import TASKS, is_event_id, is_id, is_text, split_key, task_key
+from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.effect import LAUNCH
 from outbox_core.engine.model.stored import StoredEffect
 from outbox_core.engine.workflows.store.pages import with_paged_steps
+from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, event_argument
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.subscriptions.store.group import MongoGroup
+from outbox_core.tasks.display import STEP_SECRETS, hidden_in_message
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.tasks.store.matches import MongoMatches
@@ -111,6 +114,11 @@ def by_tenant(rows: Iterable[StoredEffect]) -> Mapping[str, list[StoredEffect]]:
 
 
 def with_arguments(store: Store, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
+    """Complete the calls of these effects for display. The result must not be stored."""
+    return with_event_arguments(store, with_undone_secrets(store, rows))
+
+
+def with_event_arguments(store: Store, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
     """Give the matches among these effects their arguments, with one read of their events and subscriptions."""
     matches = [row for row in rows if row.is_match and not row.has_message and is_id(row.tenant_id)]
     if not matches:
@@ -129,6 +137,18 @@ def with_arguments(store: Store, rows: Sequence[StoredEffect]) -> list[StoredEff
             kwargs = _keywords(of_tenant.subscriptions.get(match.sub_id), event)
             completed[match.effect_id] = match.with_message(json.dumps({"kwargs": kwargs}, default=str))
     return [completed.get(row.effect_id, row) for row in rows]
+
+
+def with_undone_secrets(store: Store, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
+    """Give each call of `outbox.undo` the secret arguments of its task, because its steps have that task's names."""
+    keys = {row.effect_id: task_key(row.tenant_id, row.place.parent) for row in rows if row.name == UNDO and row.place}
+    secrets = {task.effect_id: hidden_in_message(task.message) for task in rows_by_id(store, keys.values())}
+    return [
+        row.with_message(json.dumps({**read_message(row.message), STEP_SECRETS: found}))
+        if (found := secrets.get(keys.get(row.effect_id, "")))
+        else row
+        for row in rows
+    ]
 
 
 def _keywords(subscription: Subscription | str | None, event: Event) -> dict[str, Any]:

@@ -88,7 +88,8 @@ class OutputMask:
             item, text = self._waiting[0]
             if text and not text.ready:
                 break
-            ready.append(replace(item, value=text.ready.popleft()) if text else item)
+            step = without_values(item.step, self._secrets_of(item) or ()) if item.step else ""
+            ready.append(replace(item, step=step, value=text.ready.popleft() if text else item.value))
             self._waiting.popleft()
         return ready
 

@@ -15,7 +15,7 @@ from outbox_core.common.scanning import note_scanned
 from outbox_core.engine.model.effect import TASK
 from outbox_core.engine.model.states import LIVE, State
 from outbox_core.operations.replay import with_retries
-from outbox_core.operations.tasks.lookup import rows_by_id, with_arguments, with_calls
+from outbox_core.operations.tasks.lookup import rows_by_id, with_calls, with_event_arguments
 from outbox_core.operations.tasks.model import is_stopped
 from outbox_core.operations.tasks.store.search import MongoSearch
 from outbox_core.tasks.scan import TaskPosition, TaskScan
@@ -168,7 +168,7 @@ class TaskReader:
         call_keys = {row.effect_id for row in rows if row.is_task}
         found = [row for row in rows if not (row.is_match and row.call_key in call_keys)]
         if words := self.search:
-            found = with_arguments(self.store, found)
+            found = with_event_arguments(self.store, found)
             found = [row for row in found if words.matches(row) and (row.kind, row.task_id) != (TASK, words.task_id)]
         return found
 

@@ -10,6 +10,7 @@ from uuid import NAMESPACE_OID, uuid5
 
 from outbox_core.common.ids import Id, as_id, require_event_id
 from outbox_core.common.payload import require_json, to_json
+from outbox_core.common.redaction import REDACTED
 from outbox_core.engine.model.dead_letters import AUDIT_SIGNALLED, SettleReport
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.workflows.steps import Signal, require_name
@@ -50,9 +51,16 @@ def parse_value(text: str, advice: str) -> object:
         raise InvalidInputError(f"the value is not JSON ({error!s:.100}); {advice}") from None
 
 
+def require_unmasked(name: str, what: str) -> str:
+    """Return the name of a step or signal. Raises InvalidInputError for a masked one, which would match nothing."""
+    if REDACTED in require_name(name, what):
+        raise InvalidInputError(f"{what}: a part of {name!r} is masked; give the name with its secret")
+    return name
+
+
 def operator_signal(runtime: Runtime, name: str, value: object, signal_id: Id | None, why: str) -> Signal:
     """Return the signal of a command. Without an id, its value and the reason identify it. Raises InvalidInputError."""
-    require_name(name, "a signal's name")
+    require_unmasked(name, "a signal's name")
     require_json(value, "the signal's value", runtime.limits.max_event_bytes)
     text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
     own_id = _computed_id(name, text, why) if signal_id is None else as_id(signal_id)

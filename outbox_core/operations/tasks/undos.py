@@ -24,7 +24,7 @@ from outbox_core.operations.tasks.model import NEVER, NOT_STORED
 from outbox_core.operations.tasks.reading import SEARCHED_ROWS
 from outbox_core.operations.tasks.store.workflows import member_ids
 from outbox_core.tasks.canvas.plans import listed
-from outbox_core.tasks.display import one_line
+from outbox_core.tasks.display import name_mask, one_line
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ _STATE = (
     "not_before",
     *UNDO_FIELDS,
 )
-_OWNER = (*_STATE, "undos", "without_undo", "revoked", "steps", "replaced_by")
+_OWNER = (*_STATE, "undos", "without_undo", "revoked", "steps", "replaced_by", "message")
 _CALLER = (*_STATE, "steps", "set_aside")
 _NAMED = 3
 _ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.RAISED, TaskState.CANCELLED, NEVER)
@@ -128,24 +128,26 @@ def _started_status(undos: Sequence[UndoSummary]) -> str:
     return "; ".join(parts)
 
 
-def _summary(undo: UndoEntry, state: str, note: str = "") -> UndoSummary:
+def _summary(task: StoredEffect, undo: UndoEntry, state: str, note: str = "") -> UndoSummary:
     name = undo_task_name(undo)
-    return UndoSummary(step=one_line(undo.name), name=name, state=str(state), on_failure=undo.on_failure, note=note)
+    return UndoSummary(
+        step=name_mask(task)(undo.name), name=name, state=str(state), on_failure=undo.on_failure, note=note
+    )
 
 
 def _before_start(task: StoredEffect, undo: UndoEntry) -> UndoSummary:
     if task.skips_undo:
-        return _summary(undo, NEVER, "an operator has cancelled the task without undo")
+        return _summary(task, undo, NEVER, "an operator has cancelled the task without undo")
     if is_undo_due(task):
-        return _summary(undo, TaskState.WAITING, "waits for a worker to find that the task was cancelled")
+        return _summary(task, undo, TaskState.WAITING, "waits for a worker to find that the task was cancelled")
     if task.state == State.FAILED:
-        return _summary(undo, NOT_STORED, "runs if the task is cancelled")
+        return _summary(task, undo, NOT_STORED, "runs if the task is cancelled")
     if not task.is_unfinished:
-        return _summary(undo, NEVER, "the task has ended without being cancelled")
+        return _summary(task, undo, NEVER, "the task has ended without being cancelled")
     if task.is_revoked:
-        return _summary(undo, TaskState.WAITING, "waits for the task to stop")
+        return _summary(task, undo, TaskState.WAITING, "waits for the task to stop")
     on_failure = all(one.on_failure for one in task.undos)
-    return _summary(undo, NOT_STORED, f"runs if the task is cancelled{' or fails' * on_failure}")
+    return _summary(task, undo, NOT_STORED, f"runs if the task is cancelled{' or fails' * on_failure}")
 
 
 class _StartedUndos:
@@ -173,7 +175,7 @@ class _StartedUndos:
         previous = ""
         for undo in reversed(self._task.undos):
             if is_failure and not undo.on_failure:
-                yield _summary(undo, NEVER, "it does not run after a failure")
+                yield _summary(self._task, undo, NEVER, "it does not run after a failure")
                 continue
             uses[undo.name] += 1
             step = self._steps.get((undo.name, uses[undo.name]))
@@ -184,22 +186,24 @@ class _StartedUndos:
     def _called_undo(self, undo: UndoEntry, step: StepEntry) -> UndoSummary:
         called = self._called.get(self._call_ids.get(step.chord_id, ""))
         if called is None:
-            return _summary(undo, TaskState.SUCCEEDED if step.value else TaskState.FAILED, "its call has expired")
+            return _summary(
+                self._task, undo, TaskState.SUCCEEDED if step.value else TaskState.FAILED, "its call has expired"
+            )
         state = task_state(called, self._now)
         note = _retry_advice(called) if state is TaskState.FAILED else ""
-        return replace(_summary(undo, state, note), name=one_line(called.name), task_id=called.task_id)
+        return replace(_summary(self._task, undo, state, note), name=one_line(called.name), task_id=called.task_id)
 
     def _uncalled_undo(self, undo: UndoEntry, previous: str) -> UndoSummary:
         """`previous` is the step of the undo before it, if that has not ended."""
         caller = self._caller
         if caller is None:
-            return _summary(undo, NEVER, "the record of its call has expired")
+            return _summary(self._task, undo, NEVER, "the record of its call has expired")
         if caller.state == State.FAILED:
-            return _summary(undo, TaskState.FAILED, f"it could not be called; {_retry_advice(caller)}")
+            return _summary(self._task, undo, TaskState.FAILED, f"it could not be called; {_retry_advice(caller)}")
         if not caller.is_unfinished:
-            return _summary(undo, NEVER, "the undoing was cancelled")
+            return _summary(self._task, undo, NEVER, "the undoing was cancelled")
         note = f"waits for the undo of {previous!r}" if previous else self._first_wait(caller)
-        return _summary(undo, TaskState.WAITING, note)
+        return _summary(self._task, undo, TaskState.WAITING, note)
 
     def _first_wait(self, caller: StoredEffect) -> str:
         if caller.state == State.PAUSED:
@@ -236,7 +240,7 @@ def preview_undos(reader: TaskReader, scan: TaskScan, action: TaskAction) -> tup
 
 def _lines(task: StoredEffect) -> Iterator[str]:
     for undo in reversed(task.undos):
-        yield f"{undo_task_name(undo)} undoes {one_line(undo.name)!r} of {one_line(task.name)}"
+        yield f"{undo_task_name(undo)} undoes {name_mask(task)(undo.name)!r} of {one_line(task.name)}"
 
 
 def _undone_with(tenant: Tenant, tasks: Sequence[StoredEffect]) -> Iterator[StoredEffect]:
@@ -259,7 +263,7 @@ def _undone_with(tenant: Tenant, tasks: Sequence[StoredEffect]) -> Iterator[Stor
                 called.update(children)
         task_ids = sorted(called - seen)
         seen.update(task_ids)
-        found = tenant.effects.relatives(task_ids) if task_ids else ()
+        found = tenant.effects.relatives(task_ids, with_message=True) if task_ids else ()
         tasks = [
             task
             for task in found

@@ -8,14 +8,13 @@ from typing import TYPE_CHECKING
 from outbox_core.common.redaction import redact
 from outbox_core.engine.model.chunks import is_large, joined, listed_chunks
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
-from outbox_core.operations.explain.steps import signal_value, step_value, waiting_signals
+from outbox_core.operations.explain.steps import find_step, signal_value, step_value, waiting_signals
 from outbox_core.operations.schedules.reading import find_schedule
 from outbox_core.operations.tasks.detail import argument_texts, result_text
 from outbox_core.operations.tasks.latest_steps import secrets_of
 from outbox_core.operations.tasks.lookup import with_all_steps, with_arguments
 from outbox_core.operations.tasks.model import error_text, message_arguments_text
 from outbox_core.operations.tasks.progress import whole_progress
-from outbox_core.operations.tasks.workflow.calls import label_of
 from outbox_core.tasks.display import hides_arguments, json_text, one_line, whole_error
 from outbox_core.tasks.parameters import KnownParameters
 from outbox_core.tasks.periodic.firing import stored_call
@@ -92,7 +91,7 @@ def _data(tenant: Tenant, task: StoredEffect, part: str, name: str, secrets: Seq
 
 
 def _step(task: StoredEffect, label: str) -> StepEntry | None:
-    return next((step for step in (*task.steps.values(), *task.set_aside_steps) if label_of(step) == label), None)
+    return find_step(task, (*task.steps.values(), *task.set_aside_steps), label)
 
 
 def _with_chunks(tenant: Tenant, text: str) -> str:

@@ -66,13 +66,14 @@ def _last_handlers(steps: Sequence[StepEntry]) -> Sequence[StepEntry]:
     return () if is_raised_again else steps[start:]
 
 
-def failed_calls(store: Tenant, caller: StoredEffect) -> Iterator[StoredEffect]:
+def failed_calls(store: Tenant, caller: StoredEffect, *, with_message: bool = False) -> Iterator[StoredEffect]:
     """Yield the failed tasks that run again if their caller is retried, and those that they have called in turn."""
     seen = {caller.task_id}
     ids = _restarted_by(caller) - seen
     while ids:
         seen |= ids
-        tasks = [task for task in store.effects.relatives(sorted(ids)) if task.has_failed or task.replaced_by]
+        called = store.effects.relatives(sorted(ids), with_message=with_message)
+        tasks = [task for task in called if task.has_failed or task.replaced_by]
         yield from (task for task in tasks if not task.replaced_by)
         ids = {task_id for task in tasks for task_id in _restarted_by(task)} - seen
 

@@ -46,6 +46,7 @@ _BY_STEP = {
     },
     # Release 0.9.0 does not store `since`. Its last suspension may be later than the beginning of the wait.
     "since": {"$min": {"$ifNull": [f"${OPEN_WAIT}.since", "$updated_at"]}},
+    "example": {"$first": {"id": "$_id", "target": "$waits_for"}},
     "held": {"$sum": {"$cond": [_IS_HELD, 1, 0]}},
     "unread": {"$sum": {"$cond": [_MAY_READ_SIGNALS, {"$size": unread_entries()}, 0]}},
     "sent_at": {"$min": {"$cond": [_MAY_READ_SIGNALS, {"$min": _SENT_AT}, None]}},
@@ -56,8 +57,8 @@ class StoredCalls(NamedTuple):
     """Figures of some calls of one task."""
 
     name: str
-    waits: list[tuple[str, datetime]]
-    """The oldest waits of one kind, oldest first: each one's `wait_target`, and when it began."""
+    waits: list[tuple[str, datetime, str]]
+    """The oldest waits of one kind, oldest first: each one's `wait_target`, when it began, and a call's effect id."""
     held: int
     unread: int
     sent_at: datetime | None
@@ -75,7 +76,8 @@ class MongoWorkflowCounts:
 
         Each result has the oldest wait in at most so many `steps`.
         """
-        oldest = {"n": steps, "sortBy": {"since": 1}, "output": {"target": "$_id.target", "since": "$since"}}
+        output = {"label": "$_id.target", "since": "$since", "id": "$example.id", "target": "$example.target"}
+        oldest = {"n": steps, "sortBy": {"since": 1}, "output": output}
         by_kind = {
             "_id": {"name": "$_id.name", "kind": {"$first": {"$split": [text_of("$_id.target", ""), ":"]}}},
             "waits": {"$topN": oldest},
@@ -115,10 +117,10 @@ class MongoWorkflowCounts:
 
 
 def _decoded(group: dict[str, Any]) -> StoredCalls:
-    waits = [(stored_text(one, "target"), stored_time(one, "since")) for one in group.get("waits", ())]
+    waits = [(one, stored_time(one, "since")) for one in group.get("waits", ()) if stored_text(one, "label")]
     return StoredCalls(
         name=stored_text(group["_id"], "name"),
-        waits=[(target, since) for target, since in waits if target and since],
+        waits=[(stored_text(one, "target"), since, stored_text(one, "id")) for one, since in waits if since],
         held=group.get("held", 0),
         unread=group["unread"],
         sent_at=stored_time(group, "sent_at"),

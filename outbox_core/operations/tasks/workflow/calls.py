@@ -6,13 +6,12 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.model.call_messages import read_message
-from outbox_core.engine.workflows.paths import step_label
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.steps import awaited_calls
 from outbox_core.operations.tasks.latest_steps import is_long
 from outbox_core.operations.tasks.model import waits_for_text
 from outbox_core.operations.tasks.workflow.turns import turn_numbers
-from outbox_core.tasks.display import one_line
+from outbox_core.tasks.display import name_mask
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -45,24 +44,20 @@ def name_calls(items: Iterable[Item], records: Records) -> None:
 def _name_chords(caller: StoredEffect, chords: Mapping[str, Item]) -> None:
     steps = (*caller.steps.values(), *caller.set_aside_steps)
     calls = [step for step in steps if step.kind == StepKind.CALL and not _is_empty(step)]
-    labels = [] if is_long(caller) else [label_of(step) for step in steps]  # Finding turns is slow.
+    mask = name_mask(caller)
+    labels = [] if is_long(caller) else [mask(step.label) for step in steps]  # Finding turns is slow.
     turns = dict(zip(labels, turn_numbers(labels), strict=True))
     awaited = {call.chord_id for call in (*awaited_calls(caller).values(), *caller.still_set_aside)}
     waits_for = waits_for_text(caller) if caller.is_suspended else ""
     for number, call in enumerate(calls, 1):
         chord = chords.get(call.chord_id)
         if chord and not chord.step:
-            chord.step = label_of(call)
+            chord.step = mask(call.label)
             chord.call_number = number
             chord.is_started_call = bool(call.started_id)
             chord.is_awaited = not call.value and (call.chord_id in awaited or not call.started_id)
             chord.waits_for = waits_for
             chord.turn = turns.get(chord.step, 0)
-
-
-def label_of(step: StepEntry) -> str:
-    """Return a step's name as operators see it."""
-    return one_line(step_label(step.name, step.number))
 
 
 def _is_empty(call: StepEntry) -> bool:

@@ -18,6 +18,7 @@ from outbox_core.engine.workflows.chords import ChordState, end_task_id
 from outbox_core.engine.workflows.places import Place, root_key, stored_place
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.latest_steps import with_all_calls
+from outbox_core.operations.tasks.lookup import with_undone_secrets
 from outbox_core.operations.tasks.store.workflows import MongoWorkflows, member_ids
 from outbox_core.operations.tasks.undos import UNDO_FIELDS
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
@@ -46,7 +47,7 @@ _DETAIL = (
     "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at", "error_step", "open_wait",
     "claims", "history", "stopped", DEADLINE_AT,
 )  # fmt: skip
-_CALLER = ("_id", "event_id", "steps", "set_aside", "state", "waits_for", "open_wait", "claims")
+_CALLER = (*_OUTLINE, "tenant_id", "steps", "set_aside", "open_wait", "claims", "message")
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
 
@@ -130,11 +131,13 @@ class Records:
         self.tasks = {task_id: task.with_started(started) for task_id, task in self.tasks.items()}
 
     def read_details(self, task_ids: Iterable[str]) -> None:
-        """Read what a StoredTask needs. Messages are left out once too much has been read."""
+        """Read what a StoredTask needs. Once too much has been read, a message is read only to mask a step's name."""
         self._chars_left = _MAX_MESSAGE_CHARS
         missing = [task_id for task_id in task_ids if task_id not in self._detailed]
         rest = self._read_messages(missing)
-        for task in self._reads.tasks(self.tenant_id, rest, _DETAIL) if rest else ():
+        tasks = self._reads.tasks(self.tenant_id, rest, _DETAIL) if rest else ()
+        named = [task.task_id for task in tasks if task.waits_for or task.error_step]
+        for task in (*tasks, *(self._reads.tasks(self.tenant_id, named, (*_DETAIL, "message")) if named else ())):
             self._keep_details(task)
 
     def read_steps(self, task_ids: Sequence[str]) -> Iterator[StoredEffect]:
@@ -143,7 +146,7 @@ class Records:
         self._with_steps.update(unread)
         for start in range(0, len(unread), _CALLERS_AT_ONCE):
             some = unread[start : start + _CALLERS_AT_ONCE]
-            for task in self._reads.tasks(self.tenant_id, some, _CALLER):
+            for task in with_undone_secrets(self._store, self._reads.tasks(self.tenant_id, some, _CALLER)):
                 yield with_all_calls(self._store, task)
 
     def _add_tasks(self, tasks: Iterable[StoredEffect]) -> None:
@@ -258,7 +261,7 @@ class Records:
             chars = [len(task.message) for task in tasks]
             self._chars_left -= sum(chars)
             size = 25 if max(chars, default=0) < _SMALL_MESSAGE_CHARS else 2
-            for task in tasks:
+            for task in with_undone_secrets(self._store, tasks):
                 self._keep_details(task)
         return task_ids
 
