@@ -85,6 +85,11 @@ def test_a_held_workflow(documents, shown):
     assert "charge ***" in shown()["tasks show one"]
 
 
+def test_a_large_call(documents, shown):
+    documents.start(lambda step: step.wait_for(f"confirm {TOKEN}"), token=TOKEN, text="word " * 80_000)
+    assert "confirm ***" in shown()["tasks list"]
+
+
 def test_a_workflow_that_is_being_undone(documents, shown):
     def code(step):
         step.add_undo(f"charge {TOKEN}", documents.translate.si(1).set(countdown=3600))
