@@ -18,11 +18,14 @@ KEY_RATE = 10
 TOKEN_RATE = 10_000
 TRUE_COST = 500
 ESTIMATED_COST = 4 * TRUE_COST
+TEMPLATE = "template"
+"""The user whose stored documents are copied."""
 
 ACCOUNT = Limit("bench-account", rate_limit=ACCOUNT_RATE)
 USERS = Limit("bench-users", rate_limit=KEY_RATE, concurrency=3, per_key=True)
 HOSTS = Limit("bench-hosts", rate_limit=KEY_RATE, per_key=True)
 HOURLY = Limit("bench-hourly", rate_limit="1/h", per_key=True)
+SINGLE = Limit("bench-single", concurrency=1, per_key=True, until="finished")
 TOKENS = Limit("bench-tokens", rate_limit=TOKEN_RATE)
 PLANS = Limit("bench-plans", rate_limit=10, per_tenant=True)
 
@@ -44,6 +47,12 @@ def _report(self: Any, number: int, seconds: float, _user: str, _host: str) -> N
     self.report_cost(TOKENS, TRUE_COST)
 
 
+def _keep_permit(self: Any, number: int, seconds: float, user: str, _host: str) -> None:  # noqa: ANN401 - a task
+    work(number, seconds)
+    if user == TEMPLATE:
+        raise self.retry(countdown=3_600)
+
+
 def _record_ready(**_: object) -> None:
     record("ready", os.getpid())
 
@@ -59,6 +68,7 @@ def _define_tasks() -> None:
     }
     for name, limit in limits.items():
         app.task(_work, name=name, shared=False, base=base, limit=limit)
+    app.task(_keep_permit, name="single", shared=False, base=base, bind=True, limit=SINGLE.using(key=_user))
     app.task(_report, name="tokens", shared=False, base=base, bind=True, limit=TOKENS.using(cost=ESTIMATED_COST))
 
 

@@ -19,7 +19,7 @@ import bson
 
 from benchmarks.cases.limits import PROCESSES, WORKERS
 from benchmarks.cost_pool import durable_pool
-from benchmarks.keys_app import HOSTS
+from benchmarks.keys_app import HOSTS, TEMPLATE
 from benchmarks.outbox_stage import CHUNK, tenant_names
 from outbox_core.engine.limits.charges import Key, charge_fields, read_charges
 
@@ -38,7 +38,6 @@ JOB_S = 0.02
 
 _APP = "benchmarks.keys_app"
 _TIMES = ("not_before", "created_at", "updated_at")
-_TEMPLATE = "template"
 _TIMEOUT_S = 60
 
 
@@ -55,11 +54,18 @@ class FullKey(NamedTuple):
     call: Document
     limiter: Document
     line: Document
+    holder: Document
+    """The call that has the key's lasting permit. Under a rate, it is empty."""
 
     def of_user(self, user: str) -> FullKey:
         """Return the same documents for another key."""
-        old, new = (Key.of(one).digest.encode() for one in (_TEMPLATE, user))
-        return FullKey(*(bson.decode(bson.encode(document).replace(old, new)) for document in self))
+        names = {Key.of(TEMPLATE).digest: Key.of(user).digest}
+        if self.holder:
+            names[self.holder["event_id"]] = str(uuid.uuid4())
+        encoded = b"".join(map(bson.encode, self))
+        for old, new in names.items():
+            encoded = encoded.replace(old.encode(), new.encode())
+        return FullKey(*bson.decode_all(encoded))
 
 
 def copy_call(template: Document, number: int, keys: Keys, task_id: str) -> Document:
@@ -121,7 +127,7 @@ class Deployment:
         return range(first, self.system.sent)
 
     def _template(self, task: str, seconds: float) -> Document:
-        template = self._sent_call(task, Keys(_TEMPLATE, _TEMPLATE), seconds)
+        template = self._sent_call(task, Keys(TEMPLATE, TEMPLATE), seconds)
         keys = Keys("user")
         sent = self._sent_call(task, keys, seconds)
         copy = copy_call(template, self.system.sent - 1, keys, sent["event_id"])
@@ -142,9 +148,9 @@ class Deployment:
         self.system.sent += 1
         return call | dict.fromkeys(_TIMES, datetime.now(UTC))
 
-    def full_key(self) -> FullKey:
+    def full_key(self, task: str = "hourly") -> FullKey:
         """Let a worker run one call of a key and park the next, and take their documents out of the database."""
-        self.system.send(2, 0, mode=f"hourly {_TEMPLATE} host")
+        self.system.send(2, 0, mode=f"{task} {TEMPLATE} host")
         with self.workers(1):
             self.system.wait(count=1)  # A worker that stops before the first call has run refunds its rate.
             _wait_until(self.count_parked, "the second call of a full key was not parked")
@@ -153,11 +159,15 @@ class Deployment:
         line = call and self.limiters.find_one_and_delete({"limiter": call["line"]})
         if not (call and limiter and line):
             raise RuntimeError("a parked call lacks its limiter or its line")
-        return FullKey(call, limiter, line)
+        holder = self.calls.find_one_and_delete({"bot_id": task, "state": "pending"})
+        return FullKey(call, limiter, line, holder or {})
 
     def fill(self, full: FullKey, users: Iterable[str]) -> None:
-        """Store limiters that allow these keys no start for an hour."""
-        _insert(self.limiters, (full.of_user(user).limiter for user in users))
+        """Store limiters that allow these keys no start for an hour, and the calls that have their permits."""
+        remaining = iter(users)
+        while keys := [full.of_user(user) for user in islice(remaining, CHUNK)]:
+            self.limiters.insert_many(key.limiter for key in keys)
+            _insert(self.calls, (key.holder for key in keys if key.holder))
 
     def park(self, full: FullKey, users: Iterable[str]) -> None:
         """Store a limiter, a line and a parked call for each of these keys."""

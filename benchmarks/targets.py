@@ -148,6 +148,8 @@ _LIMITS = (
     ),
     Target("seconds to pass 100,000 calls of a full key", None, 5, _limits("passing", "longest wait")),
     Target("the same with two keyed limits", None, 15, _limits("passing-two", "longest wait")),
+    Target("seconds to find a call among 100,000 full keys", None, 30, _limits("middle", "longest wait")),
+    Target("the same with concurrency", None, 30, _limits("middle", "longest wait with concurrency")),
     Target("aim: seconds to start beside 100,000 full keys", None, 5, _limits("middle", "longest wait of a new call")),
     Target("documents for a call beside 100,000 parked keys vs 10", None, 2, _limits("claim", "ratio of documents")),
     Target("idle reads with 20,000 overrides vs none", None, 1.1, _limits("overrides", "ratio of their sums")),

@@ -12,7 +12,8 @@ ready, divided by what the rate allows. A wait runs from when the first worker i
 - `limits-passing` has 30 calls of other users between 100,000 and 10,000 calls of one user, and waits for the last of
   the 30. In `limits-passing-two` every call has its own user, and the full key is a host.
 - `limits-middle` has one call in the middle of 100,000 calls of different keys, each of which is full for an hour.
-  Workers go through the keys and park their calls. Meanwhile, five calls of new keys are sent, one after another.
+  While the workers search for it, five calls of new keys are sent, one after another. It runs once with a rate, and
+  once with a concurrency of 1 until finished, where each key has another call that waits for a retry.
 - `limits-claim` sends 200 calls of new keys at 20 a second, beside 10 and then 100,000 keys with one parked call each.
   It counts all that MongoDB examines meanwhile, including for polls and sweeps.
 - `limits-overrides` counts what idle workers read in a minute, which includes their periodic checks. Two deployments
@@ -115,22 +116,27 @@ def _passing(task: str, keys_of: Callable[[int], Keys], bench: Bench) -> Figures
 
 
 def _middle(bench: Bench) -> Figures:
+    with_concurrency = {f"{name} with concurrency": value for name, value in _middle_of("single", bench).items()}
+    return _middle_of("hourly", bench) | with_concurrency
+
+
+def _middle_of(task: str, bench: Bench) -> Figures:
     count = _large(bench)
     with deployment(bench) as site:
-        site.fill(site.full_key(), _users(range(count)))
-        site.store("hourly", map(Keys, _users(range(count // 2))))
-        watched = site.store("hourly", [Keys("other")])
-        site.store("hourly", map(Keys, _users(range(count // 2, count))))
+        site.fill(site.full_key(task), _users(range(count)))
+        site.store(task, map(Keys, _users(range(count // 2))))
+        watched = site.store(task, [Keys("other")])
+        site.store(task, map(Keys, _users(range(count // 2, count))))
         with site.workers() as ready_at:
-            new_waits = [_wait_of_new_key(site) for _ in range(_NEW_KEYS)]
+            new_waits = [_wait_of_new_key(site, task) for _ in range(_NEW_KEYS)]
             [started_at] = site.start_times(watched, _LONGEST_SEARCH_S)
     return {"longest wait": started_at - ready_at, "longest wait of a new call": max(new_waits)}
 
 
-def _wait_of_new_key(site: Deployment) -> float:
+def _wait_of_new_key(site: Deployment, task: str) -> float:
     system = site.system
     sent_at = time.time()
-    system.send(1, 0, mode="hourly new-{number} host")
+    system.send(1, 0, mode=f"{task} new-{{number}} host")
     [started_at] = site.start_times(range(system.sent - 1, system.sent), _LONGEST_SEARCH_S)
     return started_at - sent_at
 

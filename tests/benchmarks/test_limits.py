@@ -28,3 +28,12 @@ def test_the_copied_calls_of_full_keys_wait_while_that_of_another_key_runs(site)
         site.start_times(other, timeout_s=60)
     waiting = site.calls.find({"state": "pending"})
     assert sorted(call["limits"][0]["key"] for call in waiting) == ["filled", "parked", "parked"]
+
+
+def test_a_copied_permit_keeps_its_key_full(site):
+    site.fill(site.full_key("single"), ["filled"])
+    site.store("single", [Keys("filled")])
+    other = site.store("single", [Keys("other")])
+    with site.workers(1):
+        site.start_times(other, timeout_s=60)
+    assert [call["limits"][0]["key"] for call in site.calls.find({"line": {"$exists": True}})] == ["filled"]

@@ -60,6 +60,8 @@ NOT_STRUCK = {
     "limiters.read": FOR_PEOPLE,
     "limiters.permitted": FOR_PEOPLE,
     "surveys.of_newest_keys": "it precedes a claim with no write between, and only adds to the calls that it considers",
+    "surveys.newest": "only `of_newest_keys` uses its result",
+    "surveys.many_limiters": "it precedes a claim with no write between, and only chooses the calls that it considers",
     "limit_admin.with_permits": FOR_PEOPLE,
     "limit_admin.in_progress": FOR_PEOPLE,
     "limit_admin.overrides_below": FOR_PEOPLE,

@@ -64,6 +64,8 @@ class Controls:
 
     def applied(self, quota: Quota, tenant_id: str = "", digest: str = "") -> Quota:
         """Return the limit that is in force. The override of a tenant or key wins over the whole limit's."""
+        if not self.overrides:
+            return quota
         for key in control_keys(quota.limiter_key(tenant_id, digest)):
             if override := self.overrides.get(key):
                 quota = quota.changed(override.values)
@@ -71,6 +73,8 @@ class Controls:
 
     def hold(self, quota: Quota, tenant_id: str = "", digest: str = "") -> Hold:
         """Return the longest of the holds of the whole limit and of this tenant or key. It may have ended."""
+        if not self.holds:
+            return _NO_HOLD
         return max(self.holds.get(key, _NO_HOLD) for key in control_keys(quota.limiter_key(tenant_id, digest)))
 
     def restricts(self, quota: Quota) -> bool:

@@ -44,8 +44,10 @@ def read_lasting_permit(fields: Mapping[str, Any]) -> LastingPermit | None:
     stored = fields.get(LASTING_PERMIT)
     if not isinstance(stored, dict):
         return None
-    values: list[Any] = [stored.get(name) for name in LastingPermit._fields]
-    return LastingPermit(*values) if all(isinstance(value, str) for value in values) else None
+    limiter, claim_id, queue = map(stored.get, LastingPermit._fields)
+    if isinstance(limiter, str) and isinstance(claim_id, str) and isinstance(queue, str):
+        return LastingPermit(limiter, claim_id, queue)
+    return None
 
 
 def has_key_and_permit(held: Collection[str]) -> bool:

@@ -65,6 +65,7 @@ ROUNDING = 1e-9
 """The tolerance in comparing sums of costs."""
 
 _NUMBERS = ("owed", "debt", "last_cost", "rate", "burst")
+_TEXTS = ("last_tenant", "queue", "limits")
 
 
 class Permit(NamedTuple):
@@ -208,34 +209,32 @@ class Limiter:
         """Decode a document. A damaged field gets its default, so that it cannot stop the work under the limit."""
         at = stored.get("granted_at")
         held_until = stored.get("held_until")
-        numbers: dict[str, Any] = {name: stored[name] for name in _NUMBERS if _is_amount(stored.get(name))}
-        texts: dict[str, Any] = {name: str(stored.get(name, "")) for name in ("last_tenant", "queue", "limits")}
-        if not isinstance(at, datetime):
+        fields: dict[str, Any] = {name: str(stored[name]) for name in _TEXTS if name in stored}
+        if isinstance(at, datetime):
+            fields |= {name: stored[name] for name in _NUMBERS if name in stored and _is_amount(stored[name])}
+        else:
             at = now
-            numbers = {}
-        return cls(
-            now=now,
-            granted_at=at,
-            permits=tuple(Permit(*one) for one in _entries(stored.get("permits"), "effect_id", "claim_id")),
-            queues=tuple(WaitingQueue(*one) for one in _entries(stored.get("places"), "queue", "tenant")),
-            tickets=tuple(
-                one for one in _tickets(stored.get("tickets")) if 0 < _seconds(one.until, now) <= LONGEST_WAIT_S
-            ),
-            held_until=held_until if isinstance(held_until, datetime) else EPOCH,
-            **numbers,
-            **texts,
-        )
+        if isinstance(held_until, datetime):
+            fields["held_until"] = held_until
+        if permits := stored.get("permits"):
+            fields["permits"] = tuple(map(Permit._make, _entries(permits, "effect_id", "claim_id")))
+        if places := stored.get("places"):
+            fields["queues"] = tuple(map(WaitingQueue._make, _entries(places, "queue", "tenant")))
+        if tickets := stored.get("tickets"):
+            fields["tickets"] = tuple(
+                one for one in _tickets(tickets) if 0 < _seconds(one.until, now) <= LONGEST_WAIT_S
+            )
+        return cls(now=now, granted_at=at, **fields)
 
     def current(self, quota: Quota, hold: Hold, ended: Sequence[Permit] = ()) -> Limiter:
         """Apply the limit and the hold that are in force, and drop the permits that have ended."""
-        return replace(
-            self,
-            rate=quota.rate,
-            burst=quota.burst or 1,
-            limits=quota.text(),
-            held_until=max(self.held_until, hold.until),
-            permits=tuple(one for one in self.permits if one not in ended),
-        )
+        rate, burst, limits = quota.rate, quota.burst or 1, quota.text()
+        is_same_limit = rate == self.rate and burst == self.burst and limits == self.limits
+        if is_same_limit and hold.until <= self.held_until and not ended:
+            return self  # A skim meets thousands of these, and a copy would be much of their cost.
+        permits = tuple(one for one in self.permits if one not in ended)
+        held_until = max(self.held_until, hold.until)
+        return replace(self, rate=rate, burst=burst, limits=limits, held_until=held_until, permits=permits)
 
     def without(self, unused: Unused) -> Limiter:
         """Return the state after permits that have just been granted are given back."""
@@ -275,8 +274,7 @@ class Limiter:
 
     def allows(self, quota: Quota, earlier: Sequence[Offer] = ()) -> bool:
         """Return whether an effect may start now, after the `earlier` ones of the same claim."""
-        owed = self.owed_now + sum(offer.cost for offer in earlier)
-        has_rate_left = not self.rate or owed <= self._tolerated + ROUNDING
+        has_rate_left = not self.rate or self.owed_now + sum(one.cost for one in earlier) <= self._tolerated + ROUNDING
         return has_rate_left and self.free_slots(quota) > len(earlier) and self.held_until <= self.now
 
     @property

@@ -16,7 +16,7 @@ from outbox_core.engine.limits.charges import as_cost, charge_for
 from outbox_core.errors import ConfigurationError, InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.engine.limits.charges import Charges
 
@@ -150,13 +150,19 @@ def control_keys(limiter_key: str) -> list[str]:
     """Return the keys whose overrides and holds apply to a limiter, from the whole limit's to its own."""
     parts = split_key(limiter_key)
     of_tenant = limiter_key if parts[0].startswith(SHARED) else join_key(*parts[:2])
-    return list(dict.fromkeys((limit_of(limiter_key), of_tenant, limiter_key)))
+    return list(dict.fromkeys((_limit_in(parts), of_tenant, limiter_key)))
 
 
 def limit_of(limiter_key: str) -> str:
     """Return the `Quota.key` of the limit that a limiter belongs to."""
-    parts = split_key(limiter_key)
-    return next((part for part in parts if part.startswith(SHARED)), parts[-1])
+    return _limit_in(split_key(limiter_key))
+
+
+def _limit_in(parts: Sequence[str]) -> str:
+    for part in parts:
+        if part.startswith(SHARED):
+            return part
+    return parts[-1]
 
 
 _defined: dict[str, Quota] = {}

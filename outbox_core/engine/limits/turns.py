@@ -54,29 +54,49 @@ class NextTurn:
     """Whether that queue's workers can compute the time themselves, and so need not be told."""
 
 
+class InForce(NamedTuple):
+    """A limiter after its overrides and holds are applied, and the permits that have `ended` are dropped."""
+
+    quota: Quota
+    limiter: Limiter
+    ended: Sequence[Permit]
+
+    @classmethod
+    def of(cls, ref: LimiterRef, survey: Survey) -> InForce:
+        """Return the state of a limiter that a survey has read."""
+        quota = survey.controls.applied(*ref)
+        stored = survey.limiters[ref.key]
+        if isinstance(quota, HoldOnly):
+            stored = Limiter(now=stored.now, granted_at=stored.now, held_until=stored.held_until)
+        rows = survey.permitted
+        ended = [permit for permit in stored.permits if permit.has_ended(rows.get(permit.effect_id), stored.now)]
+        return cls(quota, stored.current(quota, survey.controls.hold(*ref), ended), ended)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether it allows a start, apart from the turns of other queues and any tickets."""
+        return self.limiter.allows(self.quota)
+
+
 class QueueLimit:
     """One limiter, as one stored queue sees it during one claim. If all tenants share it, `tenant_id` is any one."""
 
     def __init__(self, ref: LimiterRef, queue: str, survey: Survey) -> None:
         self.ref = ref
-        self.quota = quota = survey.controls.applied(*ref)
+        quota, limiter, self._ended = InForce.of(ref, survey)
+        self.quota = quota
         self.queue = queue
         self.tenant_id = ref.tenant_id
         self.key = ref.key
         self.is_slots = quota.key == TENANT_LIMIT
         self.has_permits = not isinstance(quota, HoldOnly)
         """Whether the queue's calls take permits from it. Otherwise its turns and tickets do not concern them."""
-        stored = survey.limiters[self.key]
-        if not self.has_permits:
-            stored = Limiter(now=stored.now, granted_at=stored.now, held_until=stored.held_until)
-        rows = survey.permitted
-        self._ended = [permit for permit in stored.permits if permit.has_ended(rows.get(permit.effect_id), stored.now)]
         self.was_asked = False
         """Whether this claim has requested permits."""
-        self.is_held_for_all = survey.controls.hold(quota).until > stored.now
+        self.is_held_for_all = survey.controls.hold(quota).until > limiter.now
         """Whether a hold applies to the whole limit."""
-        self.note(stored.current(quota, survey.controls.hold(*ref), self._ended))
-        self.is_claiming = not all(one.is_claimed(rows[one.effect_id]) for one in self.limiter.permits)
+        self.note(limiter)
+        self.is_claiming = not all(one.is_claimed(survey.permitted[one.effect_id]) for one in limiter.permits)
         """Whether another claim has a permit, but has not claimed its effect yet."""
 
     def note(self, limiter: Limiter) -> None:

@@ -71,6 +71,7 @@ class ClaimAttempt:
         self._lost_race = False
         """Whether a concurrent claim has taken its calls, although the limits may allow others."""
         self._has_hidden_calls = False
+        self._has_more_to_park = False
         self._waits: list[Wait] = []
 
     @property
@@ -84,9 +85,9 @@ class ClaimAttempt:
         if self._open_ids or self._closed_ids:
             self._calls = self._find(finder, wanted)
         claim = self._claim_chosen(wanted)
-        self._leave_waiting(paused, finder.filling_s)
-        if self._open_ids:
-            self._has_hidden_calls |= finder.turns.advance(self._started)
+        self._leave_waiting(paused, finder.filling_s, parks=not finder.turns.is_in_round)
+        has_more_keys = bool(self._open_ids) and finder.turns.advance(self._started)
+        self._plan_next_search(finder.turns.pause_s, has_more_keys=has_more_keys)
         limits = list(self._reading.limits.values())
         self._backlog.has_concurrency |= any(limit.quota.concurrency for limit in limits)
         unread_ids = self._open_ids[wanted:]
@@ -192,6 +193,18 @@ class ClaimAttempt:
 
     # Whether to claim again at once
 
+    def _plan_next_search(self, pause_s: float, *, has_more_keys: bool) -> None:
+        """Plan the claim that searches further keys or parks further calls. A pause leaves the thread to other work."""
+        if has_more_keys and pause_s:
+            wait_s = pause_s
+        else:
+            self._has_hidden_calls |= has_more_keys
+            if not self._has_more_to_park:
+                return
+            wait_s = max(_SOONEST_S, pause_s, self._backlog.bulk.wait_s(self._runtime.clock.monotonic()))
+        tenant_ids = self._open_ids or self._closed_ids
+        self._waits += [Wait(self._rules.planned_queue, tenant_id, wait_s) for tenant_id in tenant_ids]
+
     def _may_succeed(self, tenant_id: str, claim: Claim | None) -> bool:
         """Return whether another claim for a tenant that was open may succeed at once."""
         if self._lost_race or self._has_hidden_calls:
@@ -225,12 +238,12 @@ class ClaimAttempt:
 
     # The calls that have not started
 
-    def _leave_waiting(self, paused: Collection[str], filling_s: Mapping[str, float]) -> None:
-        """Store what the other calls wait for, and compute when to claim again."""
+    def _leave_waiting(self, paused: Collection[str], filling_s: Mapping[str, float], *, parks: bool) -> None:
+        """Store what the other calls wait for, and compute when to claim again. Only with `parks` are any parked."""
         reading = self._reading
         waiting = [call for call in reading.calls.values() if call not in self._started]
         parking = Parking(self._store.lines, reading)
-        staying = parking.add(waiting)
+        staying = parking.add([call for call in waiting if parks or call.line])
         self._try(partial(self._reserve, waiting), "reserve their turns")
         self._try(partial(self._park, parking, paused), "be parked")
         self._try(self._move_calls_without_charges, "get their keys and costs")
@@ -278,10 +291,7 @@ class ClaimAttempt:
         parking.write([call.effect_id for call in self._started])
         if is_bulk:
             pacing.note(began_at, clock.monotonic(), is_busy=self._backlog.is_busy(began_at))
-        if has_more:
-            wait_s = max(_SOONEST_S, pacing.wait_s(clock.monotonic()))
-            tenant_ids = self._open_ids or self._closed_ids
-            self._waits += [Wait(self._rules.planned_queue, tenant_id, wait_s) for tenant_id in tenant_ids]
+        self._has_more_to_park = has_more
         has_unparked = parking.unpark_obstacles(paused)
         self._has_hidden_calls |= has_unparked or parking.has_uncovered_calls
 

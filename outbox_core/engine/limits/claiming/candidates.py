@@ -2,12 +2,16 @@
 
 The keys of a tenant take turns in the cyclic order of their digests. The first calls of a backlog may all have one key.
 A claim therefore also reads the calls of the keys that follow the one that this process served last. That position
-never passes a key that was not read, so a waiting key gets a start after about one claim for each other waiting key. It
+moves only past keys that were read, so a waiting key gets a start after about one claim for each other waiting key. It
 is not stored, and losing it only changes the order.
 
 A claim parks the calls of the full keys that it reads, which is too slow if thousands of keys are full. After a search
-has found only full keys, the tenant's next search therefore also *skims*: it reads many more calls with their limiters,
-and keeps only those whose keys have room. The others stay in the queue until a later round parks them.
+has found only full keys, the tenant's next search therefore *skims*: it reads many more calls with their limiters, and
+keeps only those whose keys have room. It asks `Limiter.allows`, as a claim does, and grants nothing, so an outdated
+answer can only delay a call. `SkimPacing` decides when a process skims, and when it parks.
+
+Workers that start together would all skim the same keys. The position therefore makes one jump, when a process first
+finds that a tenant has more full keys than one skim reads.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
-from outbox_core.engine.limits.charges import read_charges
+from outbox_core.engine.limits.charges import Key, read_charges
 from outbox_core.engine.limits.choice import Candidate, alternating
 from outbox_core.engine.limits.claiming.reading import by_tenant, claim_order
 from outbox_core.engine.model.flow import BACKFILL_RANK
@@ -26,7 +30,6 @@ from outbox_core.engine.model.stored import StoredEffect
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from outbox_core.common.system import Clock
     from outbox_core.engine.limits.backlogs import Backlog
     from outbox_core.engine.limits.claiming.reading import Reading
     from outbox_core.engine.limits.lines import Row
@@ -48,6 +51,7 @@ _AFTER_ALL_KEYS = "~"
 
 _SKIMMED_LIMITERS = 2_000
 _SKIMMED_PERMITS = 10_000
+_SKIMMED_NEWEST = 128
 
 
 def group_size(batch: Batch | None) -> int:
@@ -82,7 +86,7 @@ class Finder:
         self._batch = reading.rules.flow.batch
         self._backlog = runtime.backlogs[self._queue]
         last_keys = runtime.backlogs[reading.rules.planned_queue].last_keys
-        self.turns = KeyTurns(reading, last_keys, self._backlog, runtime.clock)
+        self.turns = KeyTurns(reading, last_keys, self._backlog, runtime)
         self._paused = paused
         self._suspects = suspects
         self._sampled = by_tenant(reading.first.due)
@@ -188,10 +192,11 @@ def _skim_size(keyed: Sequence[Quota]) -> int:
 class KeyTurns:
     """The turns of keys in one claim. The task's first limit with `per_key` decides what a call's key is."""
 
-    def __init__(self, reading: Reading, last_keys: dict[str, str], backlog: Backlog, clock: Clock) -> None:
+    def __init__(self, reading: Reading, last_keys: dict[str, str], backlog: Backlog, runtime: EngineRuntime) -> None:
         """`last_keys` is that of the planned queue's `Backlog`. Claims that read only lines thus have their own."""
         self._reading = reading
-        self._clock = clock
+        self._clock = runtime.clock
+        self._worker = runtime.worker
         self._last_keys = last_keys
         self._passing_ids = backlog.passing_ids
         self._skimming = backlog.skimming
@@ -200,12 +205,20 @@ class KeyTurns:
         self._read_to: dict[str, str] = {}
         """The last digest that a search has read, for its tenant."""
         self._has_wrapped = False
+        self.is_in_round = False
+        """Whether the search was part of a round of skims that continues, so that the claim should park nothing."""
+
+    @property
+    def pause_s(self) -> float:
+        """The time until the next skim of the round that this claim is part of, or 0 if no claim need wait for it."""
+        return self._skimming.wait_s(self._clock.monotonic()) if self.is_in_round else 0.0
 
     def search(self, tenant_ids: Sequence[str], size: int) -> Sequence[Row]:
         """Return the calls of the next keys of one tenant: the one whose position was moved longest ago.
 
         While that tenant's searches are passing full keys, it skims further keys. It also adds the calls that need not
-        wait for their turn: those of the newest keys, and those of the next keys of the task's other limits.
+        wait for their turn: those of the newest keys, and those of the next keys of the task's other limits. A `size`
+        above _SEARCHED applies only if the search is expected to park full keys.
         """
         reading = self._reading
         quota = self._quota
@@ -215,9 +228,37 @@ class KeyTurns:
         tenant_id = min(tenant_ids, key=lambda one: order.get(one, -1))
         is_passing = tenant_id in self._passing_ids
         self._passing_ids.discard(tenant_id)
+        pacing = self._skimming
         began_at = self._clock.monotonic()
-        skims = is_passing and not self._skimming.wait_s(began_at)
-        limit = max(size, _skim_size(self._keyed)) if skims else size
+        skims = is_passing and not pacing.wait_s(began_at)
+        if not is_passing or pacing.is_in_round(tenant_id, began_at):
+            size = min(size, _SEARCHED)
+        limit = max(size, int(pacing.scale * _skim_size(self._keyed))) if skims else size
+        after = self._last_keys.get(tenant_id, "")
+        rows = self._next_calls(tenant_id, quota, limit)
+        if skims and len(rows) == limit:
+            pacing.begin_round(tenant_id, after)
+        pacing.note_search(tenant_id, after, self._read_to[tenant_id] if rows else after, began_at)
+        if not is_passing:
+            return rows
+        self.is_in_round = pacing.is_in_round(tenant_id, began_at)
+        found = self._pass_full_keys(tenant_id, quota, rows, size, limit if skims else 0)
+        if skims and self.is_in_round and not found and tenant_id not in pacing.moved_ids:
+            self._move_apart(tenant_id)
+        if skims:
+            pacing.note_skim(tenant_id, began_at, self._clock.monotonic())
+        return found
+
+    def _move_apart(self, tenant_id: str) -> None:
+        """Begin a tenant's round again at this worker's own digest, so that workers skim different keys."""
+        position = self._read_to[tenant_id] = max(self._read_to[tenant_id], Key.of(self._worker).digest)
+        self._skimming.moved_ids.add(tenant_id)
+        del self._skimming.rounds[tenant_id]
+        self._skimming.begin_round(tenant_id, position)
+
+    def _next_calls(self, tenant_id: str, quota: Quota, limit: int) -> Sequence[Row]:
+        """Return the calls that follow a tenant's position or, if there are none, those of its first keys."""
+        reading = self._reading
         after = self._last_keys.get(tenant_id, "")
         rows = reading.surveys.of_later_keys(reading.source, tenant_id, quota.key, after, limit, reading.now)
         self._has_wrapped = not rows
@@ -225,24 +266,37 @@ class KeyTurns:
             self._last_keys[tenant_id] = ""
             rows = reading.surveys.of_later_keys(reading.source, tenant_id, quota.key, "", limit, reading.now)
         self._read_to[tenant_id] = self._digest(rows[-1]) if rows else _AFTER_ALL_KEYS
-        if not is_passing:
-            return rows
-        found = list(rows[:size])
+        return rows
+
+    def _pass_full_keys(self, tenant_id: str, quota: Quota, rows: Sequence[Row], size: int, skimmed: int) -> list[Row]:
+        """Return those of the next calls that have room or are to be parked, and the calls that need no turn.
+
+        `skimmed` is how many calls this search may read, or 0 if it is no skim.
+        """
+        reading = self._reading
+        parked = 0 if self.is_in_round else size
+        found = list(rows[:parked])
+        newest: Sequence[Row] = ()
+        others: Sequence[Row] = ()
         if rows:
-            newest = reading.surveys.of_newest_keys(reading.source, tenant_id, quota.key, size, limit, reading.now)
-            found += newest[:size]
+            count = max(size, _SKIMMED_NEWEST) if skimmed else size
+            newest = reading.surveys.newest(reading.source, tenant_id, count, reading.now)
+            found += self._first_of_keys(tenant_id, quota, newest[:parked], size)
             found += [row for other in self._keyed[1:] for row in self._search_other(tenant_id, other, size)]
-            skimmed = newest[size:]
-        else:  # The index `key_turns` is pending. The older index `keyed` has the keys of all tenants together.
-            skimmed = self._search_other(tenant_id, quota, limit, of_all_tenants=True) if skims else ()
-        if skims:
-            open_ids = reading.with_open_keys([*rows[size:], *skimmed])
-            later = [row for row in rows[size:] if row["_id"] in open_ids]
-            if len(later) > size:
-                self._read_to[tenant_id] = self._digest(later[size - 1])
-            found += [*later[:size], *[row for row in skimmed if row["_id"] in open_ids][:size]]
-            self._skimming.note(began_at, self._clock.monotonic(), is_busy=False)
-        return found
+        elif skimmed:  # The index `key_turns` is pending. The older index `keyed` has the keys of all tenants together.
+            others = self._search_other(tenant_id, quota, skimmed, of_all_tenants=True)
+        found_ids = {row["_id"] for row in found}
+        unchecked = [row for row in (*rows, *newest, *others) if row["_id"] not in found_ids]
+        open_ids = reading.with_open_keys(unchecked)
+        later, newest, others = ([row for row in own if row["_id"] in open_ids] for own in (rows, newest, others))
+        if len(later) > size:
+            self._read_to[tenant_id] = self._digest(later[size - 1])
+        return [*found, *later[:size], *others[:size], *self._first_of_keys(tenant_id, quota, newest, size)]
+
+    def _first_of_keys(self, tenant_id: str, quota: Quota, newest: Sequence[Row], size: int) -> Sequence[Row]:
+        """Return the first calls of the keys of some newest calls, which must not overtake them."""
+        reading = self._reading
+        return reading.surveys.of_newest_keys(reading.source, tenant_id, quota.key, newest, size, reading.now)
 
     def _search_other(self, tenant_id: str, quota: Quota, size: int, *, of_all_tenants: bool = False) -> Sequence[Row]:
         """Return a tenant's calls of the next keys of a limit, from a position that does not affect the turns.
@@ -305,9 +359,10 @@ class KeyTurns:
             has_passed_full_keys |= not served
         while len(self._last_keys) > _MAX_TENANTS:
             del self._last_keys[next(iter(self._last_keys))]
-        if len(self._passing_ids) > _MAX_TENANTS:
-            self._passing_ids.clear()
-        return has_passed_full_keys and not self._has_wrapped
+        for notes in (self._passing_ids, self._skimming.rounds, self._skimming.moved_ids):
+            if len(notes) > _MAX_TENANTS:
+                notes.clear()
+        return has_passed_full_keys and (self.is_in_round or not self._has_wrapped)
 
     def _is_unreached(self, tenant_id: str, digest: str) -> bool:
         """Return whether a tenant was searched, and the search has ended before the turn of a key."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from outbox_core.engine.limits.charges import cost_of, read_charges
 from outbox_core.engine.limits.choice import Candidate
 from outbox_core.engine.limits.lines import LINE
 from outbox_core.engine.limits.survey import MAX_DUE_LINES
-from outbox_core.engine.limits.turns import LimiterRef, QueueLimit
+from outbox_core.engine.limits.turns import InForce, LimiterRef, QueueLimit
 from outbox_core.engine.model.states import State
 from outbox_core.engine.model.stored import StoredEffect
 
@@ -125,16 +126,18 @@ class Reading:
 
     def with_open_keys(self, rows: Sequence[Row]) -> set[str]:
         """Return the ids of the calls whose keys all have room. Nothing is kept, so the others are not parked."""
-        refs = {
-            row["_id"]: [ref for ref in self.rules.refs(row["tenant_id"], read_charges(row)) if ref.quota.per_key]
-            for row in rows
-        }
-        by_key = {ref.key: ref for own in refs.values() for ref in own}
-        if not by_key:
+        refs: dict[str, LimiterRef] = {}
+        effect_ids: dict[str, list[str]] = defaultdict(list)
+        for row in rows:
+            for ref in self.rules.refs(row["tenant_id"], read_charges(row)):
+                if ref.quota.per_key:
+                    refs[key := ref.key] = ref
+                    effect_ids[key].append(row["_id"])
+        if not refs:
             return set()
-        survey = self.surveys.limiters(self.source, by_key)
-        full = {key for key, ref in by_key.items() if not QueueLimit(ref, self.source.queue, survey).is_open}
-        return {effect_id for effect_id, own in refs.items() if not any(ref.key in full for ref in own)}
+        survey = self.surveys.many_limiters(self.source, refs)
+        full = (key for key, ref in refs.items() if not InForce.of(ref, survey).has_room)
+        return {row["_id"] for row in rows}.difference(*(effect_ids[key] for key in full))
 
     def candidates(self, runs: Sequence[Sequence[Row]], *, suspects: bool = True) -> list[Candidate]:
         """Return the runs, each a call or a batch, that have no permit. This reads the limiters that are new."""

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.engine.limits.controls import Controls, Hold, Override
-    from outbox_core.engine.limits.limiters import PermitRequest, Ticket, Unused, WaitingQueue
+    from outbox_core.engine.limits.limiters import Permit, PermitRequest, Ticket, Unused, WaitingQueue
     from outbox_core.engine.limits.lines import Row
 
     Documents = MongoCollection[dict[str, Any]]
@@ -51,7 +51,10 @@ _CHANGING = (IDLE_AT, "granted_at", "held_until", "override.at", "of_queue")
 """Every write that makes a document needed again changes one of these fields."""
 
 _UNDO_IDS = ("kept_by", "undone_by")
-PERMITTED_FIELDS = dict.fromkeys((*ROW_FIELDS, "queue", *_UNDO_IDS, LASTING_PERMIT), 1)
+ENDING_FIELDS = ("tenant_id", "state", "claim_id", "queue", *_UNDO_IDS, LASTING_PERMIT)
+"""The fields of an effect that show whether its permit has ended."""
+
+PERMITTED_FIELDS = dict.fromkeys((*ROW_FIELDS, *ENDING_FIELDS), 1)
 
 
 class MongoLimiters:
@@ -71,11 +74,7 @@ class MongoLimiters:
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
-        ids = [permit.effect_id for permit in limiter.permits]
-        query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({split_key(key)[0] for key in ids})}}
-        with translated():
-            rows = list(self._effects.find(query, PERMITTED_FIELDS, hint=BY_ID, batch_size=len(ids) + 1)) if ids else []
-        return list(with_undo_states(self._effects, rows).values())
+        return list(read_permitted(self._effects, limiter.permits, PERMITTED_FIELDS).values())
 
     def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:
         """Grant as much of each limiter's request as `Limiter.allows`, atomically. Returns the new states."""
@@ -266,6 +265,17 @@ def _keeping_starts(deleted: Sequence[Mapping[str, Any]]) -> list[UpdateOne]:
         for (limit, minute), count in sorted(starts.items())
         if count
     ]
+
+
+def read_permitted(
+    effects: MongoCollection[dict[str, Any]], permits: Iterable[Permit], fields: Iterable[str]
+) -> dict[str, Row]:
+    """Read the effects that have these permits, and return them by id."""
+    ids = [permit.effect_id for permit in permits]
+    query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({split_key(key)[0] for key in ids})}}
+    with translated():
+        rows = list(effects.find(query, list(fields), hint=BY_ID, batch_size=len(ids) + 1)) if ids else []
+    return with_undo_states(effects, rows)
 
 
 def with_undo_states(effects: MongoCollection[dict[str, Any]], permitted: Iterable[Row]) -> dict[str, Row]:

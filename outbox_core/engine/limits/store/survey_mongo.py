@@ -12,7 +12,12 @@ from outbox_core.engine.limits.limiters import ROW_FIELDS, Limiter
 from outbox_core.engine.limits.lines import LINE, Line, line_id
 from outbox_core.engine.limits.quotas import LASTING
 from outbox_core.engine.limits.store.limiters_codec import LIMITERS, control_ids, decode_controls
-from outbox_core.engine.limits.store.limiters_mongo import PERMITTED_FIELDS, with_undo_states
+from outbox_core.engine.limits.store.limiters_mongo import (
+    ENDING_FIELDS,
+    PERMITTED_FIELDS,
+    read_permitted,
+    with_undo_states,
+)
 from outbox_core.engine.limits.store.lines_mongo import IS_PARKED, decode_line
 from outbox_core.engine.limits.survey import MAX_DUE_LINES, Survey
 from outbox_core.engine.model.chunks import CHUNK_CHARS
@@ -58,6 +63,9 @@ _ONE_DOCUMENT = {"$unionWith": {"pipeline": [{"$documents": [{"_id": ""}]}]}}
 _MESSAGE = {"$cond": [{"$eq": [{"$type": "$message"}, "string"]}, "$message", ""]}
 _CHUNKS = {"$cond": [{"$isArray": "$chunks"}, {"$size": "$chunks"}, 0]}
 _CHOICE_FIELDS = dict.fromkeys((*ROW_FIELDS, "batch_limit", "error_class", "rank", "unique_key", CHARGES), 1)
+_ROOM_FIELDS = dict.fromkeys(
+    ("granted_at", "owed", "debt", "rate", "burst", "limits", "permits", "held_until", "override"), 1
+)
 _WAITING_FIELDS = {
     **_CHOICE_FIELDS,
     "bytes": {"$add": [{"$strLenBytes": _MESSAGE}, {"$multiply": [_CHUNKS, CHUNK_CHARS]}]},
@@ -149,15 +157,24 @@ class MongoSurveys:
         lines = [decode_line(document) for document in found if stored_text(document, "of_queue")]
         return replace(self._decode(found, keys), lines={line.limiter_key: line for line in lines})
 
+    def many_limiters(self, source: Source, keys: Collection[str]) -> Survey:
+        """Read what `InForce` needs of some limiters. A second command reads the effects that have their permits.
+
+        That is several times as fast as the join in `limiters`, which MongoDB runs once for each limiter.
+        """
+        now = {"$unionWith": {"pipeline": [{"$documents": [{"_id": "", "now": NOW}]}]}}
+        pipeline = [*_by_id(source, _limiter_ids(keys)), {"$project": _ROOM_FIELDS}, now]
+        with translated():
+            found = list(self._limiters.aggregate(pipeline, batchSize=_BATCH))
+        survey = _limiters_in(found, keys, found[-1]["now"])
+        permits = [permit for limiter in survey.limiters.values() for permit in limiter.permits]
+        return replace(survey, permitted=read_permitted(self._effects, permits, ENDING_FIELDS))
+
     def _decode(self, found: Sequence[Mapping[str, Any]], keys: Collection[str]) -> Survey:
-        now = found[0]["now"] if found else server_now(self._database)
-        stored = {document["_id"]: document for document in found if "permitted" in document}
-        return Survey(
-            now=now,
-            limiters={key: Limiter.of(stored.get(key, {}), now) for key in keys},
-            controls=decode_controls(stored.values()),
-            permitted=with_undo_states(self._effects, (row for one in stored.values() for row in one["permitted"])),
-        )
+        stored = [document for document in found if "permitted" in document]
+        survey = _limiters_in(stored, keys, found[0]["now"] if found else server_now(self._database))
+        rows = (row for document in stored for row in document["permitted"])
+        return replace(survey, permitted=with_undo_states(self._effects, rows))
 
     def due_tenants(self, source: Source, now: datetime) -> Sequence[str]:
         """Return the tenants that have due pending effects."""
@@ -211,16 +228,21 @@ class MongoSurveys:
             return self._unlocked(self._find(query, "keyed", limit))
         return self._unlocked(self._find({**query, "tenant_id": tenant_id}, "key_turns", limit))
 
-    def of_newest_keys(
-        self, source: Source, tenant_id: str, limit_key: str, count: int, limit: int, now: datetime
-    ) -> Sequence[Row]:
-        """Return up to `limit` of the first due pending calls with the keys of a tenant's last `count` calls."""
+    def newest(self, source: Source, tenant_id: str, limit: int, now: datetime) -> Sequence[Row]:
+        """Return the charges of a tenant's last `limit` due pending calls."""
         due = {**_due(source, now), "tenant_id": tenant_id}
+        fields = ["tenant_id", CHARGES]
         with translated():
-            last = self._effects.find(due, [CHARGES], hint="queued", sort=LAST_FIRST, limit=count, batch_size=count)
-            charges = [charge_for(read_charges(row), limit_key) for row in last]
+            return list(self._effects.find(due, fields, hint="queued", sort=LAST_FIRST, limit=limit, batch_size=limit))
+
+    def of_newest_keys(
+        self, source: Source, tenant_id: str, limit_key: str, newest: Sequence[Row], limit: int, now: datetime
+    ) -> Sequence[Row]:
+        """Return up to `limit` of a tenant's first due pending calls that have the keys of some `newest` calls."""
+        charges = (charge_for(read_charges(row), limit_key) for row in newest)
         keys = [join_key(limit_key, charge.key.digest) for charge in charges if charge.key]
-        return self._unlocked(self._find({**due, LIMIT_KEYS: {"$in": keys}}, "key_turns", limit))
+        query = {**_due(source, now), "tenant_id": tenant_id, LIMIT_KEYS: {"$in": keys}}
+        return self._unlocked(self._find(query, "key_turns", limit)) if keys else ()
 
     def _find(self, query: Mapping[str, Any], index: str, limit: int) -> list[Row]:
         """Until its index is built, a search finds nothing, and the calls are reached in their order."""
@@ -256,14 +278,24 @@ def _from_limiters(stages: Stages) -> dict[str, Any]:
     return {"$unionWith": {"coll": LIMITERS, "pipeline": stages}}
 
 
-def _with_permitted(source: Source, ids: Sequence[str], tenants: object) -> Stages:
-    """Return the stages that read documents by id, each with the effects that have its permits.
+def _limiters_in(documents: Sequence[Mapping[str, Any]], keys: Collection[str], now: datetime) -> Survey:
+    """Decode some limiters and their controls. The survey still lacks the effects that have permits."""
+    stored = {document["_id"]: document for document in documents}
+    limiters = {key: Limiter.of(stored.get(key, {}), now) for key in keys}
+    controls = decode_controls(one for one in documents if "override" in one or "held_until" in one)
+    return Survey(now=now, limiters=limiters, controls=controls, permitted={})
 
-    Lasting permits are left out unless the queue's calls wait for them.
-    """
+
+def _by_id(source: Source, ids: Sequence[str]) -> Stages:
+    """Return the stages that read documents. Lasting permits are left out unless the queue's calls wait for them."""
     stages: Stages = [{"$match": {"_id": {"$in": list(ids)}}}]
     if not StoredQueue.parse(source.queue).is_entry and (lasting := [one for one in ids if LASTING in one]):
         stages.append({"$set": {"permits": {"$cond": [{"$in": ["$_id", {"$literal": lasting}]}, [], "$permits"]}}})
+    return stages
+
+
+def _with_permitted(source: Source, ids: Sequence[str], tenants: object) -> Stages:
+    """Return the stages that read documents by id, each with the effects that have its permits."""
     join = {"from": EFFECTS, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
     effects = [{"$match": {"tenant_id": tenants}}, {"$project": PERMITTED_FIELDS}]
-    return [*stages, {"$lookup": {**join, "pipeline": effects}}]
+    return [*_by_id(source, ids), {"$lookup": {**join, "pipeline": effects}}]

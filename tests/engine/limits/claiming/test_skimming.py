@@ -1,6 +1,9 @@
 """After a search has met only full keys, the next one skims, so that a key with room need not wait for parking."""
 
+from collections import Counter
+from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,6 +11,7 @@ from outbox_core import Limit
 from outbox_core.engine.limits.charges import Charge, Key
 from outbox_core.engine.limits.claiming import admission, candidates
 from outbox_core.engine.limits.claiming.admission import Admission
+from outbox_core.engine.limits.claiming.reading import Reading
 from outbox_core.engine.model.effect import NewTask
 from tests.engine.limits.keyed import Keyed, by_key
 from tests.harness.faults import FaultyStore
@@ -23,6 +27,13 @@ SEARCHED, SKIMMED = 4, 50
 FEW_CLAIMS = 4
 """One claim finds that keys are full, and each further one passes SKIMMED. Without skimming, it takes over ten."""
 
+SKIM_S = 0.25
+LIMITS = {
+    "rate": {"rate_limit": "1/h"},
+    "concurrency": {"concurrency": 1},
+    "until finished": {"concurrency": 1, "until": "finished"},
+}
+
 
 @pytest.fixture(autouse=True)
 def small_searches(monkeypatch):
@@ -30,6 +41,7 @@ def small_searches(monkeypatch):
     monkeypatch.setattr(candidates, "_SEARCHED", SEARCHED)
     monkeypatch.setattr(candidates, "_SEARCHED_IN_BULK", SEARCHED)
     monkeypatch.setattr(candidates, "_SKIMMED_LIMITERS", SKIMMED)
+    monkeypatch.setattr(candidates, "_SKIMMED_NEWEST", SEARCHED)
 
 
 class Crowd(Keyed):
@@ -39,6 +51,11 @@ class Crowd(Keyed):
         self.limit = Limit("users", per_key=True, **(options or {"rate_limit": "1/h"}))
         super().__init__(harness, ask=[by_key(self.limit), *others])
         self.user_of = {}
+        self.begin_at(USERS[0])
+
+    def begin_at(self, user):
+        """Give the worker a name whose digest is that of a user. Its first round then begins after that user."""
+        self.runtime = replace(self.runtime, worker=user)
 
     def key(self, user):
         return self.limit.quota.limiter_key("acme", Key.of(user).digest)
@@ -71,7 +88,8 @@ class Crowd(Keyed):
     def claim_once(self, tenants=("acme",)):
         """Return the users whose calls one claim has started. `calls` then has its calls to the store."""
         store = FaultyStore(self.store)
-        claim = Admission(store, self.runtime, self.queue("ask")).claim(tenants, len(tenants), paused=()).claim
+        self.last = Admission(store, self.runtime, self.queue("ask")).claim(tenants, len(tenants), paused=())
+        claim = self.last.claim
         self.calls = store.calls
         return [self.user_of[effect.task_id] for effect in claim.effects] if claim else []
 
@@ -96,11 +114,7 @@ def test_a_key_with_room_passes_the_held_keys_without_parking_them(harness, has_
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "options",
-    [{"rate_limit": "1/h"}, {"concurrency": 1}, {"concurrency": 1, "until": "finished"}],
-    ids=["rate", "concurrency", "until finished"],
-)
+@pytest.mark.parametrize("options", LIMITS.values(), ids=LIMITS)
 def test_a_key_whose_override_gives_it_room_passes_the_keys_that_have_used_their_limit(harness, options):
     crowd = Crowd(harness, **options)
     crowd.start(USERS)
@@ -152,18 +166,102 @@ def test_a_new_key_starts_in_the_next_claim_although_the_newest_full_keys_have_e
     assert crowd.started(1) == [new]
 
 
+@pytest.mark.long_variants
+@pytest.mark.parametrize("options", LIMITS.values(), ids=LIMITS)
+def test_a_round_finds_the_key_that_has_become_free_and_parks_nothing(harness, options):
+    crowd = Crowd(harness, **options)
+    crowd.start(without(FREE))
+    [claim] = crowd.start([FREE])
+    crowd.finish(claim)
+    crowd.store.limiters.add_cost(crowd.key(FREE), -1)
+    crowd.send(USERS)
+    assert not crowd.started(1)
+    parked = crowd.parked()
+    assert not crowd.started(1)
+    assert Counter(crowd.calls) == {
+        "surveys.survey": 1,
+        "surveys.due_tenants": 1,
+        "surveys.waiting": 1,
+        "surveys.of_later_keys": 1,
+        "surveys.newest": 1,
+        "surveys.of_newest_keys": 2,
+        "surveys.many_limiters": 1,
+        "surveys.limiters": 1,
+    }
+    assert crowd.started(1) == [FREE]
+    assert crowd.parked() == parked
+
+
 @pytest.mark.long
-def test_a_skim_adds_one_read_and_leaves_time_for_claims_that_park(harness):
+@pytest.mark.parametrize(("own", "claims"), [(60, 3), (110, 5), (119, 4)])
+def test_a_worker_continues_at_its_own_position_and_still_reaches_every_key(harness, own, claims):
     crowd = Crowd(harness)
+    crowd.begin_at(USERS[own])
+    crowd.hold(without(FREE))
+    crowd.send([*without(FREE)[:60], FREE, *without(FREE)[60:]])
+    for _ in range(claims - 1):
+        assert not crowd.started(1)
+        assert crowd.last.again or crowd.last.waits
+    assert crowd.started(1) == [FREE]
+
+
+@pytest.fixture
+def slow_skims(harness, monkeypatch):
+    """A crowd of full keys, whose clock moves only by `skim_s` in each skim."""
+    crowd = Crowd(harness)
+    crowd.now, crowd.skim_s = 0.0, SKIM_S
+    crowd.runtime = replace(crowd.runtime, clock=SimpleNamespace(monotonic=lambda: crowd.now))
+    with_open_keys = Reading.with_open_keys
+
+    def slowly(reading, rows):
+        crowd.checked = len(rows)
+        crowd.now += crowd.skim_s * (len(rows) > 2 * SEARCHED)
+        return with_open_keys(reading, rows)
+
+    monkeypatch.setattr(Reading, "with_open_keys", slowly)
     crowd.hold(USERS)
-    crowd.send(USERS * 3)
+    crowd.send(USERS)
     crowd.started(2)
-    skimming = crowd.calls
-    now = crowd.runtime.clock.monotonic()
-    crowd.runtime.backlogs[crowd.queue("ask")].skimming.note(now - 60, now, is_busy=False)
-    crowd.started(1)
-    skimming.remove("surveys.limiters")
-    assert skimming == crowd.calls
+    return crowd
+
+
+@pytest.mark.long
+def test_a_skim_is_bounded_and_followed_by_a_pause_in_which_a_new_key_starts(slow_skims):
+    crowd = slow_skims
+    assert crowd.checked == SKIMMED + SEARCHED
+    assert not crowd.last.again
+    assert [wait.seconds for wait in crowd.last.waits] == [SKIM_S / 4]
+    crowd.send(["new"])
+    assert crowd.started(1) == ["new"]
+    assert crowd.checked == 2 * SEARCHED
+
+
+@pytest.mark.long
+def test_the_skim_after_a_slow_one_reads_fewer_keys(slow_skims):
+    crowd = slow_skims
+    crowd.send(map(str, range(len(USERS), 2 * len(USERS))))
+    crowd.hold(map(str, range(len(USERS), 2 * len(USERS))))
+    crowd.skim_s = 0.8
+    for _ in range(2):
+        crowd.now += crowd.skim_s
+        crowd.started(1)
+    assert crowd.checked == SKIMMED // 2 + SEARCHED
+
+
+@pytest.mark.long
+def test_the_skims_rest_after_a_round_so_that_the_full_keys_are_parked(slow_skims):
+    crowd = slow_skims
+    parked = crowd.parked()
+    pacing = crowd.runtime.backlogs[crowd.queue("ask")].skimming
+    for _ in range(3):
+        assert crowd.parked() == parked
+        crowd.now += SKIM_S / 4
+        crowd.started(1)
+    rested_from = crowd.now
+    assert pacing.wait_s(crowd.now) >= 2 * SKIM_S
+    crowd.started(len(USERS) // SEARCHED)
+    assert crowd.now == rested_from
+    assert len(crowd.parked()) == len(USERS)
 
 
 @pytest.mark.long
