@@ -24,6 +24,7 @@ def test_the_calls_of_retention_and_demand_that_span_tenants_are_listed():
         "prune_events",  # Only the tenant that is named.
     }
     assert set(port_methods(MongoMetricsStore)) - set(port_methods(MetricsStore)) == {
+        "alarms",  # The alarms that the metrics list.
         "demand",  # Names and numbers alone.
         "has_due_schedule",  # Yes or no.
     }

@@ -285,3 +285,43 @@ def test_another_query_with_the_same_filter_and_time_stops_the_counted_calls(wor
     assert work.outbox.find_tasks(name="shop.third").change("cancel", **OPERATOR, as_of=as_of).settled == 0
     report = work.outbox.find_tasks(**BY_NAME, state="scheduled").change("cancel", **OPERATOR, as_of=as_of)
     assert (count.settled, report.settled, work.outbox.task(other.id).task.state) == (calls, calls, "scheduled")
+
+
+def test_a_termination_and_a_repeated_count_use_the_count_of_a_cancellation(work):
+    work.first.apply_async(kwargs={"seconds": 60}, countdown=5)
+    query = work.outbox.find_tasks(state="scheduled")
+    as_of = query.change("cancel", **OPERATOR, dry_run=True).until
+    work.move_on()
+    reports = [query.change("terminate", **OPERATOR, as_of=as_of, dry_run=dry_run) for dry_run in (True, False)]
+    assert ([report.settled for report in reports], work.rest()) == ([1, 1], [])
+
+
+def test_a_later_call_with_the_id_of_a_counted_one_is_left_alone(work):
+    work.first.apply_async(task_id="job")
+    cancel = counted(work, "cancel", **BY_NAME)
+    work.move_on()
+    work.outbox.store.database["trigger_effects"].delete_one({"event_id": "job"})  # As when it expires.
+    work.second.apply_async(task_id="job")
+    assert (cancel().settled, work.rest()) == (0, ["ship"])
+
+
+@pytest.mark.parametrize("is_link_first", [False, True])
+def test_a_link_that_shares_its_call_with_another_caller_is_left_alone(app, work, is_link_first):
+    index = app.task(name="shop.index", unique_key=lambda: "all", debounce="1m")(lambda: work.done.append("index"))
+    if not is_link_first:
+        index.delay()
+    work.first.apply_async(link=index.si())
+    cancel = counted(work, "cancel", **BY_NAME)
+    work.move_on()
+    if is_link_first:
+        index.delay()
+    assert (cancel().settled, work.rest()) == (0, ["index"])
+
+
+def test_a_count_leaves_out_the_undos_that_a_filter_never_stops(work):
+    work.start("replace")
+    work.outbox.find_tasks(**BY_NAME).change("cancel", **OPERATOR)
+    work.outbox.pause_tasks("shop.refund", **OPERATOR)
+    work.kit.run_for("1s")
+    count = work.outbox.find_tasks(name="shop.refund").change("cancel", **OPERATOR, dry_run=True)
+    assert (count.settled, ["left to finish" in warning for warning in count.warnings]) == (0, [True])

@@ -17,11 +17,14 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.pages import pages_of
-from outbox_core.engine.model.order import in_ms
+from outbox_core.engine.model.causes import UNDOING
+from outbox_core.engine.model.dead_letters import SettleReport
+from outbox_core.engine.model.order import EPOCH, in_ms
 from outbox_core.errors import AccessDeniedError
 from outbox_core.operations.replay import with_retries
-from outbox_core.operations.tasks.changes import UNFINISHED_STATES
+from outbox_core.operations.tasks.changes import UNDOS_LEFT, UNFINISHED_STATES
 from outbox_core.operations.tasks.lookup import rows_by_id, with_calls
+from outbox_core.operations.tasks.missed import may_select_new_calls
 from outbox_core.operations.tasks.reading import SEARCHED_ROWS
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.store.results import MongoResults
@@ -30,16 +33,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from outbox_core.engine.model.stored import StoredEffect
-    from outbox_core.operations.tasks.changes import TaskAction
     from outbox_core.operations.tasks.reading import TaskReader
     from outbox_core.tasks.scan import TaskScan
 
 _IDS_IN_VALUE = 2_000
 
 
-def count_key(action: TaskAction, reader: TaskReader, filters: TaskScan, as_of: datetime) -> str:
-    """Return the key of the count that an action with these ids and filters has made at a time."""
-    selection = [action, reader.ids, reader.search and reader.search.text, astuple(replace(filters, now=as_of))]
+def count_key(reader: TaskReader, filters: TaskScan, as_of: datetime) -> str:
+    """Return the key of the count that was made with these ids and filters at a time."""
+    selection = [reader.ids, reader.search and reader.search.text, astuple(replace(filters, now=as_of, among=None))]
     text = json.dumps(selection, default=lambda one: in_ms(one) if isinstance(one, datetime) else sorted(one))
     return f"outbox-count-{sha256(text.encode()).hexdigest()[:32]}"
 
@@ -53,14 +55,17 @@ class Counted:
     as_of: datetime
     key: str
 
-    def count(self) -> int:
-        """Store their ids, and return their number."""
-        ids = list(dict.fromkeys(chain(self.reader.effect_ids(self.scan), (row.effect_id for row in self._ended()))))
-        results = self.reader.store.part(MongoResults)
+    def count(self, *, is_repeated: bool) -> SettleReport:
+        """Store their ids, unless the count `is_repeated` and they are stored, and return their number as `settled`."""
+        is_stored = is_repeated and self._stored(0) is not None
+        rows = chain.from_iterable(self.pages(SEARCHED_ROWS)) if is_stored else self.reader.outlines(self.scan)
+        is_undo = {row.effect_id: bool(row.trace_entry(UNDOING)) for row in chain(rows, self._ended())}
+        ids, results = list(is_undo), self.reader.store.part(MongoResults)
         with suppress(AccessDeniedError):  # A user who cannot write cannot stop them either.
-            for start in range(0, len(ids) + 1, _IDS_IN_VALUE):  # The last value is never full.
+            for start in range(0, 0 if is_stored else len(ids) + 1, _IDS_IN_VALUE):  # The last value is never full.
                 results.put(f"{self.key}-{start}", json.dumps(ids[start : start + _IDS_IN_VALUE]), DONE_TTL)
-        return len(ids)
+        undos = 0 if self.reader.ids else sum(is_undo.values())
+        return SettleReport(settled=len(ids) - undos, warnings=(UNDOS_LEFT,) if undos else ())
 
     def pages(self, size: int) -> Iterator[Sequence[StoredEffect]]:
         """Yield the tasks as they are now. Without a count, these are the matches that were called before `as_of`."""
@@ -71,12 +76,18 @@ class Counted:
             return
         start = 0
         while ids:
-            yield from map(self.read, pages_of(ids, size))
+            for page in pages_of(ids, size):
+                yield [row for row in self.read(page) if self.reader.ids or self._is_same_call(row)]
             start += _IDS_IN_VALUE
             ids = self._stored(start) if len(ids) == _IDS_IN_VALUE else None
-        # The members of a wide group can be stored after the count, which has reported them without their ids.
-        for rows in self.reader.pages(self._changed(self.scan.states), size):
-            yield [row for row in rows if row.created_at and row.created_at >= self.as_of and not row.replaced_calls]
+        if may_select_new_calls(self.scan):  # The count has reported the unstored members of a wide group.
+            for rows in self.reader.pages(self._changed(self.scan.states), size):
+                yield [row for row in rows if (row.created_at or EPOCH) >= self.as_of and not row.replaced_calls]
+
+    def _is_same_call(self, row: StoredEffect) -> bool:
+        """Return False if the counted call has expired, and a later one has its id."""
+        times = (row.created_at, row.first_created_at, row.matched_at)
+        return min(filter(None, times), default=EPOCH) < self.as_of
 
     def read(self, effect_ids: Iterable[str]) -> list[StoredEffect]:
         """Return the stored work with these ids, in their order. A match that has made its call is that task."""

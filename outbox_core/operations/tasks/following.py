@@ -26,7 +26,9 @@ from outbox_core.engine.workflows.store.undos import is_undone_if_cancelled
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.operations.tasks.store.workflows import MongoWorkflows
+from outbox_core.tasks.sql.merged import merged_into
 from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.store.results import MongoResults
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -69,6 +71,8 @@ class Follower:
         scan = self.counted.scan
         if (scan.among is not None and row.merged_calls) or (scan.subscription and row.origin and row.origin.shared):
             return False  # It has come to stand for the calls of others too.
+        if not (row.is_task or scan.has_kind_of(row)):  # A cancellation has counted it, and this is a termination.
+            return False
         if row.state != State.FAILED:
             return row.is_continued or (row.is_unfinished and not row.is_terminated)
         was_selected = TaskState.FAILED in scan.states and not scan.failed_with_undo
@@ -78,7 +82,7 @@ class Follower:
         """Return the stored tasks that follow these, and revoke the later ones that stopping those would not prevent.
 
         A chord's body is stored some time after its last member has ended, and so are the members of a wide group and
-        the task after an ordinary one.
+        the task after an ordinary one. A merged call is left alone, because it also stands for the work of others.
         """
         reader = self.counted.reader
         reads = reader.store.part(MongoWorkflows)
@@ -92,8 +96,10 @@ class Follower:
         later = {task_id for one in (*published, *map(StoredEffect, chords)) for task_id in _later_ids(one)}
         stored = self.counted.read(task_key(tenant_id, task_id) for task_id in {*task_ids, *later})
         unstored = {*task_ids, *later}.difference(after, (task.task_id for task in stored))
+        merged = partial(merged_into, reader.store.part(MongoResults), sorted(unstored), tenant_id)
+        unstored.difference_update(with_retries(reader.runtime, merged))
         self.changer.revoke(reader.store.tenant(tenant_id), sorted(unstored))
-        return [task for task in stored if not (task.place and task.place.on_error)]
+        return [task for task in stored if not (task.merged_calls or (task.place and task.place.on_error))]
 
 
 def _has_moved_on(task: StoredEffect) -> bool:

@@ -51,7 +51,7 @@ def unstored_members(reader: TaskReader, scan: TaskScan, as_of: datetime) -> Set
 
     Call this before the scan starts, so that a member that is stored meanwhile is either reported or found.
     """
-    if reader.ids or not _may_select_new_calls(scan):
+    if reader.ids or not may_select_new_calls(scan):
         return SettleReport()
     states = (*UNFINISHED_STATES, TaskState.FAILED)
     of_holders = TaskScan(now=scan.now, states=states, tenant_id=scan.tenant_id, name=STORE_CALLS, called_before=as_of)
@@ -83,7 +83,8 @@ def scheduled_since(reader: TaskReader, scan: TaskScan, as_of: datetime, size: i
             yield new
 
 
-def _may_select_new_calls(scan: TaskScan) -> bool:
+def may_select_new_calls(scan: TaskScan) -> bool:
+    """Return whether a call can match a scan as soon as it is stored."""
     if TASK not in scan.kinds or scan.name == STORE_CALLS or scan.is_by_progress or scan.blocked:
         return False
     return not _FIRST_STATES.isdisjoint(scan.states)

@@ -85,11 +85,11 @@ class TaskReader:
         search = self.store.part(MongoSearch)
         return sum(search.count_tasks(part) for part in self._bounded(scan))
 
-    def effect_ids(self, scan: TaskScan) -> Iterator[str]:
-        """Yield the ids of the matches. A task that changes meanwhile may be repeated."""
+    def outlines(self, scan: TaskScan) -> Iterator[StoredEffect]:
+        """Yield the matches, with at least the fields of `MongoSearch.outlines`. One that changes may be repeated."""
         if self.ids or self.search:
-            return (row.effect_id for rows in self.pages(scan, SEARCHED_ROWS) for row in rows)
-        return chain.from_iterable(map(self.store.part(MongoSearch).effect_ids, self._bounded(scan)))
+            return chain.from_iterable(self.pages(scan, SEARCHED_ROWS))
+        return chain.from_iterable(map(self.store.part(MongoSearch).outlines, self._bounded(scan)))
 
     def _bounded(self, scan: TaskScan) -> Iterator[TaskScan]:
         """Yield consecutive parts of a scan, each of which one command can examine."""

@@ -15,6 +15,7 @@ from pymongo.read_concern import ReadConcern
 
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.engine.model.causes import UNDOING
 from outbox_core.engine.model.effect import LAUNCH, PROJECTION, TASK
 from outbox_core.engine.model.outcomes import RunRecord
 from outbox_core.engine.model.states import State
@@ -214,15 +215,15 @@ class MongoSearch:
         with pymongo.timeout(COUNT_S):
             return sum(_with_best_index(part, count) for part in scan.parts())
 
-    def effect_ids(self, scan: TaskScan) -> list[str]:
-        """Return the ids of the tasks that match, in the order of each part of the scan."""
+    def outlines(self, scan: TaskScan) -> list[StoredEffect]:
+        """Return the tasks that match, with only their ids and the trace entry that marks an undo."""
 
-        def read(part: TaskScan) -> list[Any]:
-            found = self._database[EFFECTS].find(scan_filter(part), ["_id"], hint=scan_index(part))
-            return ids_of(found.sort(scan_order(part)))
+        def read(part: TaskScan) -> list[StoredEffect]:
+            found = self._database[EFFECTS].find(scan_filter(part), [f"trace.{UNDOING}"], hint=scan_index(part))
+            return list(map(StoredEffect, found.sort(scan_order(part))))
 
         with pymongo.timeout(COUNT_S):
-            return [str(effect_id) for part in scan.parts() for effect_id in _with_best_index(part, read)]
+            return [task for part in scan.parts() for task in _with_best_index(part, read)]
 
     def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
         """Return the tasks that match and have this id."""
