@@ -321,7 +321,7 @@ def test_a_link_that_shares_its_call_with_another_caller_is_left_alone(app, work
 def test_a_count_leaves_out_the_undos_that_a_filter_never_stops(work):
     work.start("replace")
     work.outbox.find_tasks(**BY_NAME).change("cancel", **OPERATOR)
-    work.outbox.pause_tasks("shop.refund", **OPERATOR)
+    work.outbox.pause_tasks("shop.refund", by="ada", why="it must wait")
     work.kit.run_for("1s")
     count = work.outbox.find_tasks(name="shop.refund").change("cancel", **OPERATOR, dry_run=True)
     assert (count.settled, ["left to finish" in warning for warning in count.warnings]) == (0, [True])
