@@ -95,7 +95,7 @@ class StepLog:
         """`is_leaving` says whether the worker is shutting down. `transaction` was current before the task began."""
         stored = run.call.workflow or Workflow()
         read = partial(retry_transient, run.runtime.clock, math.inf, retry_denied=True)
-        workflow = read(partial(with_pages, run.store.effects.chunks, stored))
+        workflow = read(partial(with_pages, run.store.effects.chunks, stored)) if stored.steps else stored
         if workflow.sent:
             read(partial(sent.load, workflow.sent, run.store.effects.chunks))
         self.task = task

@@ -310,8 +310,8 @@ class RunPath:
     def _change(self, ended: StoredStep | None = None) -> PathChange:
         is_waiting = self._waiting is not None and not (ended and ended.key == self._waiting[0].key)
         closes_wait = self._is_wait_stored and self.expected is None and not is_waiting
-        patches = self.patches.unstored()
-        unrecorded = self._latest_unrecorded()
+        patches = self.patches.unstored() if self.patches.asked else ()
+        unrecorded = self._latest_unrecorded() if self._unrecorded else ()
         if unrecorded == self._workflow.unrecorded:
             unrecorded = ()
         if not (closes_wait or patches or self._first_run_at or unrecorded):

@@ -67,6 +67,8 @@ class PathChecks:
 
     def check_step(self, key: StepKey, kind: StepKind, stored: StoredStep | None) -> None:
         """Hold the run if a step leaves its path."""
+        if self._run.call.workflow is None:  # No earlier run has left a path.
+            return
         path = self._path
         place = place_of_step(*key)
         if kind is StepKind.BEGIN and stored is not None and stored.kind is StepKind.CALL:

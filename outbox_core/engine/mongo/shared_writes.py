@@ -82,7 +82,8 @@ class SharedWrites:
         """
         if (send := send_to_main.get()) is not None and send(update):
             return
-        group = own = _Group((id(documents.database.client), documents.database.name))
+        database = documents.database
+        group = own = _Group((id(database.client), database.name))
         try:
             with self._lock:
                 last = self._last if self._last and self._last.collection == own.collection else None

@@ -240,11 +240,7 @@ def in_task_loop() -> bool:
 
 def in_event_loop() -> bool:
     """Return whether an event loop is running in this thread."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+    return asyncio._get_running_loop() is not None  # noqa: SLF001 - it is exported, and raises no exception
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:

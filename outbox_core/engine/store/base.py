@@ -118,11 +118,17 @@ class EffectCollections:
         query: Mapping[str, Any],
         update: Mapping[str, Any] | Sequence[Mapping[str, Any]],
         transaction: Transaction | None = None,
+        *,
+        is_repeated: bool = False,
     ) -> bool:
-        """Update the effect that matches a filter on `_id`, and return whether there is one."""
+        """Update the effect that matches a filter on `_id`, and return whether there is one.
+
+        If the update `is_repeated` after an error, it is not a retryable write, which costs the server a second write.
+        """
         effects = collection_in(transaction, self._effects)
+        write = effects.update_many if is_repeated and transaction is None else effects.update_one
         with translated():
-            return effects.update_one(query, update, hint=BY_ID, session=session_of(transaction)).matched_count > 0
+            return write(query, update, hint=BY_ID, session=session_of(transaction)).matched_count > 0
 
     def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
         """Upsert each of `changes` by its `_id` and `tenant_id`. Other fields of an existing document are kept."""

@@ -97,7 +97,8 @@ def encode_result(app: Any, serializer: str, step: StoredStep, value: object, ty
     limits = _limits(app)
     max_bytes = limits.max_event_bytes
     try:
-        require_shallow([value])
+        if not isinstance(value, str | int | float | None):
+            require_shallow([value])
         text = ""
         with suppress(InvalidInputError):
             text = "" if is_own(value) else _encoded(serializer, value, notes)
