@@ -205,10 +205,11 @@ def _stored_call(log: StepLog, step: StoredStep, signature: Any, *, waits: bool)
                 raise
         if waiting is None:
             if failed is not None and failed.is_id_used:
-                raise InvalidInputError(
+                problem = (
                     f"step {step.label!r} would start its call again with a new id, but the task has used the old one; "
                     "retry with --from-step at this step, or catch the call's error and start another"
                 )
+                raise log.gate.refuse(InvalidInputError(problem))
             waiting = start_call(log.task, log.run, step, signature)
             log.writer.require_room(waiting)
         if waits:

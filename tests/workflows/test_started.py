@@ -435,7 +435,10 @@ def test_an_undone_call_starts_again_unless_the_task_has_used_its_id(timed, kit,
         return task.step.run("rent", order.flows.do, "a")
 
     def code(step):
-        call = step.start("rent", signature)
+        try:
+            call = step.start("rent", signature)
+        except InvalidInputError:  # The refusal must fail the task although it is caught.
+            return "no rent"
         step.run("save", str, uses_id and call.id)
         return call.get()
 
