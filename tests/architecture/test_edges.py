@@ -262,6 +262,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list(twin) -> None:
     assert set(port_methods(MongoSearch)) == {  # Reads only.
         *("subscribed_tasks", "count_by_subscription", "recent_launches"),
         *("extent", "candidates", "blocked_ids", "tasks", "count_tasks", "tasks_with_id", "started", "may_have_held"),
+        "outlines",
         *("count_errors", "count_paths", "last_errors", "error_classes", "heads", "locate", "owners"),
     }
     assert set(port_methods(MongoEventFeed)) == {"counters", "horizons", "entries", "staged"}  # Reads only.

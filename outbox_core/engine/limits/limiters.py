@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from itertools import takewhile
+from itertools import starmap, takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
@@ -217,9 +217,9 @@ class Limiter:
         if isinstance(held_until, datetime):
             fields["held_until"] = held_until
         if permits := stored.get("permits"):
-            fields["permits"] = tuple(map(Permit._make, _entries(permits, "effect_id", "claim_id")))
+            fields["permits"] = tuple(starmap(Permit, _entries(permits, "effect_id", "claim_id")))
         if places := stored.get("places"):
-            fields["queues"] = tuple(map(WaitingQueue._make, _entries(places, "queue", "tenant")))
+            fields["queues"] = tuple(starmap(WaitingQueue, _entries(places, "queue", "tenant")))
         if tickets := stored.get("tickets"):
             fields["tickets"] = tuple(
                 one for one in _tickets(tickets) if 0 < _seconds(one.until, now) <= LONGEST_WAIT_S

@@ -240,7 +240,11 @@ def in_task_loop() -> bool:
 
 def in_event_loop() -> bool:
     """Return whether an event loop is running in this thread."""
-    return asyncio._get_running_loop() is not None  # noqa: SLF001 - it is exported, and raises no exception
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
