@@ -22,14 +22,14 @@ from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.headers import RESULTS_OF
 from outbox_core.tasks.internals import as_current_task
 from outbox_core.workflows.log import StepLog
-from outbox_core.workflows.path_checks import PathChecks
+from outbox_core.workflows.path_checks import PathChecks, path_without
 from outbox_core.workflows.writer import StepWriter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from outbox_core.common.check_catalogue import Check
-    from outbox_core.engine.workflows.steps import StepKey, StoredStep
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep, Undo
     from outbox_core.running.handler import Handler
     from outbox_core.running.worker_state import WorkerState
     from outbox_core.tasks.claimed import ClaimedTask
@@ -78,12 +78,12 @@ class _ReplayChecks(PathChecks):
     def _leave_to_patched_worker(self) -> None:
         """The code that is checked will replace that worker's."""
 
-    def stop(self, check: Check, what: str, step: StoredStep) -> None:
+    def stop(self, check: Check, what: str, missed: StoredStep | Undo) -> None:
         if self._path.resumed_from is None and self._gate.stopped is None:
             self._forget_ignored_patches("")
-            self.departure = f"a path without step {step.label!r}"
+            self.departure = path_without(missed)
             self._gate.requeue()
-        super().stop(check, what, step)
+        super().stop(check, what, missed)
 
 
 class _ReplayedSteps(StepLog):

@@ -291,8 +291,8 @@ class StepLog:
     def store_undos_if_caught_up(self) -> None:
         """Write the changed undos, or leave them for the next work if the run may still leave its path."""
         with self.gate.lock:
-            has_caught_up = self.table.path.has_caught_up()
-        if has_caught_up:
+            is_due = self.undos.has_unwritten and self.table.path.has_caught_up() and not self.undos.may_be_renamed
+        if is_due:
             self.writer.store_undos()
 
     def time_reached(self) -> datetime:

@@ -12,7 +12,7 @@ from outbox_core.common.checks import Finding
 from outbox_core.common.system import retry_transient
 from outbox_core.engine.model.outcomes import Suspended
 from outbox_core.engine.workflows.paths import END, REPLACEMENT, PathChange, place_of_step
-from outbox_core.engine.workflows.steps import BODY, StepKind, Wait
+from outbox_core.engine.workflows.steps import BODY, StepKind, Undo, Wait
 from outbox_core.errors import AccessDeniedError, StrictModeError
 from outbox_core.workflows.gate import WAITS, Suspension
 from outbox_core.workflows.table import is_same_kind
@@ -82,6 +82,8 @@ class PathChecks:
                 self.leave_path(place if stored is None or stored.kind is kind else f"{place} as a {kind} step")
             elif path.is_expected(*key) or (stored is None and not path.expected):
                 self.require_finished_steps(f"it reached {place}", key)
+        if stored is None or not stored.is_finished or path.is_expected(*key):
+            self._require_undos(f"it reached {place}", key)
         if path.is_expected(*key):
             self._leave_to_patched_worker()
         if path.expected and self.may_begin_new_step():
@@ -121,11 +123,19 @@ class PathChecks:
         if step is not None:
             self.stop(check, what, step)
 
+    def _require_undos(self, what: str, key: StepKey | None = None) -> None:
+        """Stop the body if it has renamed an undo. A parallel branch may still meet the stored one."""
+        if undo := self._writer.undos.renamed(key):
+            branch = self._table.numbers.branch(with_others=True)
+            if branch.is_body and not branch.has_others:
+                self.stop(Check.WORKFLOW_CHANGED, what, undo)
+
     def check_replacement(self) -> None:
         """Check that the task is replaced only after its open wait, and after the work that earlier runs have done."""
         self.pass_sleep_if_over()
         self.leave_path(REPLACEMENT)
         self._require_caught_up(Check.WORKFLOW_CHANGED, "it called replace")
+        self._require_undos("it called replace")
 
     def check_end(self) -> None:
         """Check that the task has returned only after its open wait, and after the work that earlier runs have done."""
@@ -194,12 +204,14 @@ class PathChecks:
         if is_behind and self._sent.has_calls_after(path.last_reached):
             self._fail(check, f"{what} before a call that an earlier run has made")
 
-    def stop(self, check: Check, what: str, step: StoredStep) -> None:
-        """Hold a run that has missed a step. One that is retried has no wait to be held in, so it fails."""
+    def stop(self, check: Check, what: str, missed: StoredStep | Undo) -> None:
+        """Hold a run that has missed a step or an undo. One that is retried has no wait to be held in, so it fails."""
         if wait := self._path.resumed_from:
-            self._hold(wait, f"a path without step {step.label!r}", check)
+            self._hold(wait, path_without(missed), check)
+        elif isinstance(missed, Undo):
+            self._fail(check, f"{what} with another undo in place of {missed.name!r}, which an earlier run has added")
         else:
-            self._fail(check, f"{what} before step {step.label!r}, which an earlier run has finished")
+            self._fail(check, f"{what} before step {missed.label!r}, which an earlier run has finished")
         self._path.is_free = True  # The app allows it.
         self._path.required.clear()
 
@@ -252,3 +264,9 @@ class PathChecks:
         if check is not Check.WORKFLOW_CHANGED:
             finding = Finding(Check.WORKFLOW_CHANGED, self._task.name, place, self._run.effect.task_id, is_hold=True)
             self._run.runtime.checks.on_failure(finding)
+
+
+def path_without(missed: StoredStep | Undo) -> str:
+    """Return the place that is shown for a run which has missed a step or an undo."""
+    what = f"undo {missed.name!r}" if isinstance(missed, Undo) else f"step {missed.label!r}"
+    return f"a path without {what}"

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.redaction import without_values
-from outbox_core.engine.workflows.steps import MAX_UNDO_BYTES, MAX_UNDOS, Undo
+from outbox_core.engine.workflows.steps import BODY, MAX_UNDO_BYTES, MAX_UNDOS, Undo
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import held_keys, refuse_held_limit
 from outbox_core.tasks.sending.routing import is_stored_call
@@ -16,9 +17,9 @@ from outbox_core.tasks.values.encoding import encode_value
 from outbox_core.workflows.gate import Suspension
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
-    from outbox_core.engine.workflows.steps import StoredStep
+    from outbox_core.engine.workflows.steps import StepKey, StoredStep
     from outbox_core.tasks.claimed import ClaimedTask
     from outbox_core.workflows.findings import Findings
     from outbox_core.workflows.gate import RunGate
@@ -42,6 +43,8 @@ class Undos:
         self._newest: dict[str, int] = {}
         """For each name, the number of the step of the undo that this run has last added, unless it has dropped it."""
         self._unwritten: dict[int, Undo] = {}
+        self._is_new_behind: dict[int, bool] = {}
+        """By position, the undos that only this run has added, and whether an earlier run had gone past that place."""
         self.late_name = ""
         """The name of an undo that seems to follow its step, until that name is used again."""
         wait = table.workflow.open_wait
@@ -57,6 +60,28 @@ class Undos:
     def may_have_changes(self) -> bool:
         """Whether `take_changes` may return anything."""
         return bool(self._undos or self._unwritten)
+
+    @property
+    def has_unwritten(self) -> bool:
+        """Whether an undo has been added or dropped since the last write."""
+        return bool(self._unwritten)
+
+    @property
+    def may_be_renamed(self) -> bool:
+        """Whether the run has added a new undo while it is resuming, and has not met all the stored ones."""
+        return not self._table.path.has_arrived and any(self._unmet())
+
+    def _unmet(self) -> Iterator[Undo]:
+        if self._is_new_behind and not self._table.path.may_skip:
+            yield from (undo for undo in self._undos.values() if undo.signature and undo.use > self._uses[undo.name])
+
+    def renamed(self, next_step: StepKey | None = None) -> Undo | None:
+        """Return a stored undo that the run has left out for a new one, so that the same work would be undone twice.
+
+        A correct run can add other undos than an earlier one, but neither before finished work nor for the same step.
+        """
+        is_behind = any(self._is_new_behind.values())
+        return next((undo for undo in self._unmet() if is_behind or (undo.name, undo.step_number) == next_step), None)
 
     def add(self, name: str, signature: Any, *, on_failure: bool) -> None:
         """Add an undo for the next step of this name, unless an earlier run has."""
@@ -79,9 +104,18 @@ class Undos:
                 if position is None and signature.immutable:
                     self._replace_inherited(undo)
                 self._put(undo)
+            if position is None and self._positions[name, use] not in self._table.workflow.undos:
+                self._is_new_behind[self._positions[name, use]] = self._is_behind()
             self._droppable.append(self._positions[name, use])
             if not signature.immutable:  # Otherwise it gets no result, so its step does not matter.
                 self._newest[name] = steps_so_far + 1
+
+    def _is_behind(self) -> bool:
+        """Return whether an earlier run has gone past this place. It may not have entered a handler or a branch."""
+        path = self._table.path
+        if path.has_arrived or sys.exception() or not self._table.numbers.body():
+            return False
+        return bool(path.expected or path.step_ahead(runners=[BODY]))
 
     def _is_open(self, undo: Undo) -> bool:
         """Return whether an undo's step is still to be done, so that this run's signature replaces the stored one.
@@ -161,6 +195,8 @@ class Undos:
         if self._undos:
             self._drop_repeated(has_ended=False)
         changes, self._unwritten = self._unwritten, {}
+        if changes and self.renamed():  # The stored undo stands for the new one, until the run meets it or is stopped.
+            self._unwritten = {at: changes.pop(at) for at in list(changes) if self._is_new_behind.get(at)}
         return changes
 
     def pass_on(self, replacement: Any, hidden: Sequence[str]) -> None:

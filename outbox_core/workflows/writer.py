@@ -73,7 +73,7 @@ class StepWriter:
         self._gate = gate
         self._table = table
         self._sent = sent
-        self._undos = undos
+        self.undos = undos
         self._failures = failures
         self._writing = threading.Lock()
         """Makes a parallel step wait for a write that must precede it too. Take it before the gate's lock."""
@@ -136,7 +136,7 @@ class StepWriter:
     def flush(self) -> None:
         """Store what must precede the next work: caught failures, undos and calls. Also move steps to a page."""
         caught, table = self._failures.caught, self._table
-        has_changes = caught or self._undos.may_have_changes or self._sent.has_texts
+        has_changes = caught or self.undos.may_have_changes or self._sent.has_texts
         # The lock is checked last, because a parallel step that has taken the changes holds it until they are written.
         if not (has_changes or is_enough_for_page(len(table.in_document), table.size) or self._writing.locked()):
             return
@@ -272,8 +272,8 @@ class StepWriter:
         run = self._run
         with self._writing:
             with self._gate.lock:
-                changes = self._undos.take_changes()
-                has_undo = bool(changes) and self._undos.has_any
+                changes = self.undos.take_changes()
+                has_undo = bool(changes) and self.undos.has_any
             if changes:
                 self.store_taken()
                 self.patiently(partial(run.store.effects.record_undos, run.claim, changes, has_undo=has_undo))

@@ -54,3 +54,89 @@ def test_a_release_can_add_an_undo_to_a_finished_step(flows):
     service.resume()
     service.change("cancel")
     assert service.done == ["charge", "refund"]
+
+
+def with_undos(service, *names, fails=None):
+    def code(step):
+        for name in names:
+            step.add_undo(name, service.flows.value.si(f"undo {name}"), on_failure=False)
+        if fails == "before the step":
+            raise KeyError
+        step.run("charge", lambda: {}["card"] if fails == "in the step" else service.flows.do("charge"))
+        if fails == "after the step":
+            raise KeyError
+        step.wait_for("paid")
+
+    return code
+
+
+def test_a_call_is_held_if_a_release_renames_only_its_undo(flows):
+    service = Service(flows)
+    service.start(with_undos(service, "charge"))
+    service.release(with_undos(service, "refund"))
+    service.signal("paid")
+    assert service.held_at == "a path without undo 'charge'"
+    service.change("cancel")
+    assert service.done == ["charge", "undo charge"]
+
+
+def test_an_accepted_change_keeps_both_undos(flows):
+    service = Service(flows)
+    service.start(with_undos(service, "charge"))
+    service.release(with_undos(service, "refund"))
+    service.resume()
+    service.change("run", accept_changes=True)
+    assert not service.held_at
+    service.change("cancel")
+    assert service.done == ["charge", "undo refund", "undo charge"]
+
+
+@pytest.mark.parametrize("fails", ["in the step", "after the step"])
+def test_a_retry_fails_if_a_release_renames_only_its_undo(flows, fails):
+    service = Service(flows)
+    service.start(with_undos(service, "charge", fails=fails))
+    service.release(with_undos(service, "refund"))
+    service.change("retry")
+    assert "with another undo in place of 'charge'" in service.error
+    service.change("cancel")
+    assert [one for one in service.done if one != "charge"] == ["undo charge"]
+
+
+def test_a_run_that_raises_before_it_could_be_held_adds_no_renamed_undo(flows):
+    service = Service(flows)
+    service.start(with_undos(service, "charge"))
+    service.release(with_undos(service, "refund", fails="before the step"))
+    service.resume()
+    assert service.state == "failed"
+    service.change("cancel")
+    assert service.done == ["charge", "undo charge"]
+
+
+@pytest.mark.parametrize("fails", [None, "in the step", "after the step"])
+def test_a_release_can_add_an_undo_before_the_stored_ones(flows, fails):
+    service = Service(flows)
+    service.start(with_undos(service, "reserve", "charge", fails=fails))
+    service.release(with_undos(service, "notify", "reserve", "charge"))
+    service.change("retry" if fails else "run")
+    assert (service.state, service.held_at) == ("suspended", "")
+    service.change("cancel")
+    assert sorted(service.done) == ["charge", "undo charge", "undo notify", "undo reserve"]
+
+
+def test_a_retry_can_try_another_step_with_its_own_undo(flows):
+    def rent(name, function):
+        def code(step):
+            step.add_undo(name, flows.value.si(f"undo {name}"), on_failure=False)
+            step.run(name, function)
+            step.wait_for("paid")
+
+        return code
+
+    service = Service(flows)
+    service.start(rent("first", lambda: {}["machine"]))
+    service.release(rent("second", lambda: 1))
+    service.change("retry")
+    service.resume()
+    assert (service.state, service.held_at) == ("suspended", "")
+    service.change("cancel")
+    assert service.done == ["undo second", "undo first"]
