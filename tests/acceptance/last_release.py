@@ -6,7 +6,7 @@ import pytest
 
 from tests.acceptance.stack import ROOT
 
-RELEASE = "ba860fe"
+RELEASE = "0fcb560"
 
 
 def extract_release(folder, release=RELEASE):

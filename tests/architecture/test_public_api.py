@@ -9,8 +9,6 @@ import pytest
 from tests.acceptance.last_release import extract_release
 from tests.acceptance.stack import ROOT
 
-LAST_RELEASE = "ba860fe"
-
 PUBLIC = {
     "common.limits": ["Limits"],
     "dev": None,
@@ -30,22 +28,9 @@ MOVED = {"tasks.steps.api": "workflows.api"}
 """The modules of the last release whose classes users only get from a call, and their present names."""
 
 ANNOUNCED = [
-    "api.TurnReport: Public object was removed",
-    # `end_unrenewed_runs` and `schedule_grace` now tell whether they are set.
-    "outbox_core.common.limits.Limits.__init__: Parameter default was changed",
-    "outbox_core.common.limits.Limits.__init__: Parameter default was changed",
-    "outbox_core.common.limits.Limits.longest_hold: Public object was removed",
-    "outbox_core.common.limits.Limits.queue_hold: Public object was removed",
-    "outbox_core.events.transaction.OutboxTransaction.__init__: Parameter was removed",
     "outbox_core.outbox.Outbox.from_settings: Parameter was removed",
     "outbox_core.outbox.Outbox.from_settings: Parameter was removed",
-    "outbox_core.outbox.Outbox.run_shared_slice: Public object was removed",
-    "outbox_core.outbox.Outbox.run_shared_turn: Public object was removed",
-    "outbox_core.outbox.Outbox.run_turn: Public object was removed",
     "outbox_core.wiring.Wiring.__init__: Parameter was removed",
-    "outbox_core.operations.upkeep.api.WorkerMethods.drain_tenant: Parameter was removed",
-    "outbox_core.operations.upkeep.api.WorkerMethods.run_slice: Parameter kind was changed",
-    "outbox_core.operations.upkeep.api.WorkerMethods.run_slice: Parameter was removed",
 ]
 """The breaks that the changelog lists for the next release."""
 
@@ -133,7 +118,7 @@ def breakages(old, new, paths):
 
 
 def test_nothing_of_the_last_release_is_removed_or_changed(tmp_path):
-    released = load(extract_release(tmp_path, LAST_RELEASE))
+    released = load(extract_release(tmp_path))
     paths = list(public_paths(released))
     assert {"Outbox", "install", "testing.OutboxTest", "errors.OutboxError", "dev.EmbeddedMongo"} <= set(paths)
     assert len(api(released, paths).members) == len(paths)

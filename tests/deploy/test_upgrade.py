@@ -8,6 +8,7 @@ from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
+from tests.acceptance.last_release import RELEASE
 from tests.deploy.site import HOSTED
 from tests.waiting import wait_until
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.long
 RELEASES = {
     "0.2.0.dev0": "ddef714",
     "0.4.0": "9405222",
-    "0.8.0": "ba860fe",
+    "last": RELEASE,
 }
 TENANTS = ("a", "b", "c")
 SENDER = """
@@ -97,7 +98,7 @@ class Upgrade:
 @pytest.mark.promise("O08")
 @pytest.mark.parametrize("app", [HOSTED, pytest.param("tasks", marks=pytest.mark.soak)])
 def test_a_rolling_upgrade_under_load_commits_every_effect_once(site, app):
-    upgrade = Upgrade(site, "0.8.0", app)
+    upgrade = Upgrade(site, "last", app)
     old_workers = upgrade.old_workers
     with site.load(upgrade.send, pause=0.4) as expected:
         upgrade.await_work_by(*old_workers)

@@ -1,4 +1,4 @@
-"""Generated programs keep the rules for workflows while this release replaces 0.8.0, and is then rolled back."""
+"""Generated programs keep the rules for workflows while this release replaces the last one, and is then rolled back."""
 
 import os
 import shutil
@@ -30,10 +30,10 @@ from tests.workflows.interpreter import Run, register_with_files
 
 Run.note = partialmethod(Run.note, release={name!r})
 app = Celery("shop", broker={broker!r}, backend={broker!r}, task_cls=DurableTask)
-install(app, strict={strict!r}, allow=["handled-step-retried"])
+install(app, allow=["handled-step-retried"])
 register_with_files(app, {folder!r})
 """
-"""The application. With `allow`, the driver may retry any failed task. The old release needs `strict`."""
+"""The application. With `allow`, the driver may retry any failed task."""
 
 
 class Fleet(Workers):
@@ -45,14 +45,14 @@ class Fleet(Workers):
         self.ledgers = []
         old_code = extract_release(shop.folder)
         shutil.rmtree(old_code / "tests")  # Both releases run today's interpreter.
-        self.old = self.prepare("old", code=old_code, strict="0.7")
+        self.old = self.prepare("old", code=old_code)
         self.new = self.prepare("new", code=ROOT)
 
-    def prepare(self, name, code, *, strict=False):
+    def prepare(self, name, code):
         """Return the arguments that make a command run a release of the application."""
         folder = self.shop.folder / name
         folder.mkdir()
-        module = MODULE.format(name=name, broker=self.shop.redis.url, folder=str(self.shop.folder), strict=strict)
+        module = MODULE.format(name=name, broker=self.shop.redis.url, folder=str(self.shop.folder))
         (folder / "tasks.py").write_text(module)
         return {"cwd": folder, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"}
 
