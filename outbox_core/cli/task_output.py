@@ -41,7 +41,7 @@ _STEPS_SHOWN = 20
 
 def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue: str) -> None:
     """Print the stored tasks and the recent runs of each name and queue."""
-    names = [(one.key, one) for one in summary.by_name if one.failed or not is_built_in(one.key)]
+    names = [(one.key, one) for one in summary.by_name if one.failed or one.errors or not is_built_in(one.key)]
     queues = [(f"queue {one.key or default_queue}", one) for one in summary.by_queue]
     rows = [*names, *queues]
     _print_stored_counts(rows, summary.total)
@@ -168,6 +168,8 @@ def print_errors(found: ErrorGroups, filters: TaskFilter) -> None:
         if example := group.example:
             echo(f"  example  {example.task_id} ({example.arguments})")
             echo(f"           {_error(example)}")
+            if example.undone:
+                echo("           It was undone, so it can be cancelled but not retried.")
         for message in group.messages if len(group.messages) > 1 else ():
             echo(f"  message  {counted(message.tasks, 'task')}: {message.error}")
         if group.with_other_messages:

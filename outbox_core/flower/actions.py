@@ -388,9 +388,9 @@ def _preview(action: _Action) -> tuple[_Action, SettleReport | None, ErrorGroups
 
 
 def _summary(done: str, report: SettleReport, taken: str = "already retried or cancelled") -> str:
-    others = {"running and asked to stop": report.stopping, taken: report.taken, "failed": report.failed}
+    others = {"running and asked to stop": report.asked_to_stop, taken: report.taken, "failed": report.failed}
     counts = [
-        f"{report.settled - report.stopping:,} {done}",
+        f"{report.settled - report.asked_to_stop:,} {done}",
         *(f"{count:,} {what}" for what, count in others.items() if count),
     ]
     return f"{'' if report.ended else 'Stopped: '}{', '.join(counts)}."

@@ -40,7 +40,8 @@ def preview_acceptance(store: Store, pages: Iterable[Sequence[StoredEffect]]) ->
     for page in pages:
         reports = [refuse_early_runs(store.tenant(tenant_id), rows) for tenant_id, rows in by_tenant(page).items()]
         refused = sum(reports, refused)
-        tasks = [row for row in page if not any(row.effect_id in report.failures for report in reports)]
+        dropped = {effect_id for report in reports for effect_id in report.failures}
+        tasks = [row for row in page if row.effect_id not in dropped]
         started_calls |= dict.fromkeys(acceptance_warnings(tasks))
         for task in tasks:
             count += 1

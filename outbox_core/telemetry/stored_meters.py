@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING
 from outbox_core.common.background import OutboxThread
 from outbox_core.common.ids import is_built_in, task_key
 from outbox_core.engine.model.outcomes import ENQUEUED, DropReason, bounded
-from outbox_core.engine.model.states import DONE, REFUSE_SIGNAL
+from outbox_core.engine.model.states import DONE, REFUSE_SIGNAL, RETRY_TASK
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.telemetry.context import LogThrottle
 from outbox_core.engine.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised
 from outbox_core.engine.telemetry.task_runs import MAX_SERIES, By, Runs, Series
+from outbox_core.engine.workflows.store.undos import UNDO
 from outbox_core.errors import OutboxError, UnreachableError
 
 if TYPE_CHECKING:
@@ -86,7 +87,8 @@ class StoredMeters(Meters):
         """Count the settlement by edge, and in the recent activity."""
         edge = settlement.edge
         self.count(Count.SETTLED, 1, edge.name)
-        failed = edge.remembered and bool(settlement.error)
+        awaits_calls = effect.bot_id == UNDO and edge is RETRY_TASK
+        failed = edge.remembered and bool(settlement.error) and not awaits_calls
         with self._lock:
             if failed or (timing and settlement.outcome != ENQUEUED):
                 self._count_run(effect, settlement, timing, failed=failed)

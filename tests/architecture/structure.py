@@ -95,22 +95,10 @@ def library_names():
     return {name for text in texts for name in re.findall(r"(?:\.|def |class )(_[a-z]\w*)", text)} - PYTHONS_OWN
 
 
-def walk(tree):
-    """Return the nodes of `ast.walk` in the same order, without the cost of its generators."""
-    found = [tree]
-    for node in found:
-        for value in vars(node).values():
-            if type(value) is list:
-                found.extend([item for item in value if isinstance(item, ast.AST)])
-            elif isinstance(value, ast.AST):
-                found.append(value)
-    return found
-
-
 @cache
 def _nodes(tree):
     """Return a module's nodes, except the most common ones, which no check needs."""
-    return [node for node in walk(tree) if type(node) not in _PLAIN_NODES]
+    return [node for node in ast.walk(tree) if type(node) not in _PLAIN_NODES]
 
 
 def defined_names(tree):

@@ -10,7 +10,7 @@ import pytest
 
 from outbox_core.common.libraries import library_problem
 from outbox_core.common.private_names import LIBRARIES, USES
-from tests.architecture.structure import PACKAGES, ROOT, walk
+from tests.architecture.structure import PACKAGES, ROOT
 
 TABLE = ROOT / "outbox_core/common/private_names.py"
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
@@ -41,7 +41,7 @@ def sources():
 def nodes(tree):
     """Return the nodes that can mention a private name, which are a small part of all."""
     kinds = (ast.Import, ast.ImportFrom, ast.ClassDef, ast.Subscript, ast.Compare, ast.Call)
-    return [node for node in walk(tree) if isinstance(node, kinds) or _name_of(node).startswith("_")]
+    return [node for node in ast.walk(tree) if isinstance(node, kinds) or _name_of(node).startswith("_")]
 
 
 def _name_of(node):

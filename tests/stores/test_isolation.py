@@ -746,7 +746,9 @@ ATTACKS: dict[str, Attack] = {
         True,
     ),
     "effects.lock_counters": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.lock_counters(t, [])),
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.effects.lock_counters(t, [replace(_TASK, key=OrderingKey("held"))])
+        ),
         None,
     ),
     "effects.join_claim": (

@@ -232,8 +232,8 @@ class SettleReport:
     for retried events. Failures from `until` onwards were skipped. `ended` is False if the process was interrupted;
     repeat the call to continue. `warnings` describes what else needs attention, and `remains` lists what an erasure
     has left. `needs_despite` has the steps that a retry must name in `despite` for the tasks that it has refused.
-    In the dry run of a cancellation or termination, `undos` describes the undos that it would run. `stopping` counts
-    the `settled` tasks that are running and have only been asked to stop, so that they may still run to their end.
+    In the dry run of a cancellation or termination, `undos` describes the undos that it would run. `asked_to_stop`
+    counts the `settled` tasks that are running, and so may still run to their end.
     """
 
     settled: int = 0
@@ -247,7 +247,7 @@ class SettleReport:
     remains: Remains = field(default_factory=Remains)
     needs_despite: tuple[str, ...] = ()
     undos: tuple[str, ...] = ()
-    stopping: int = 0
+    asked_to_stop: int = 0
 
     @property
     def seen(self) -> int:
@@ -274,7 +274,7 @@ class SettleReport:
             remains=other.remains or self.remains,
             needs_despite=tuple(dict.fromkeys(self.needs_despite + other.needs_despite))[:MAX_REPORTED_FAILURES],
             undos=self.undos + other.undos,
-            stopping=self.stopping + other.stopping,
+            asked_to_stop=self.asked_to_stop + other.asked_to_stop,
         )
 
 

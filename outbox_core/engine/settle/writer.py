@@ -270,7 +270,7 @@ class OutcomeWriter:
         if frees_permit(self._runtime, one.job):
             note_freed(self._runtime, one.job.effect)
         if one.settlement.edge.target is State.FAILED:
-            ending = "was dead-lettered" if one.job.effect.call is None else "has failed, and is kept for an operator"
+            ending = "was dead-lettered" if one.job.effect.call is None else "has failed"
             _warn(one.job, f"{ending}: {one.settlement.error}")
 
     def note_lost(self, job: Job) -> None:

@@ -56,7 +56,7 @@ class Counted:
     key: str
 
     @property
-    def is_kept(self) -> bool:
+    def stores_ids(self) -> bool:
         """Whether the ids are stored. A stop of only failed tasks selects them again, to skip those retried since."""
         return self.scan.states != (TaskState.FAILED,)
 
@@ -65,7 +65,7 @@ class Counted:
         is_stored = is_repeated and self._stored(0) is not None
         rows = chain.from_iterable(self.pages(SEARCHED_ROWS)) if is_stored else self.reader.outlines(self.scan)
         is_undo = {row.effect_id: bool(row.trace_entry(UNDOING)) for row in chain(rows, self._ended())}
-        if self.is_kept and not is_stored:
+        if self.stores_ids and not is_stored:
             self._store(list(is_undo))
         undos = 0 if self.reader.ids else sum(is_undo.values())
         return SettleReport(settled=len(is_undo) - undos, warnings=(UNDOS_LEFT,) if undos else ())

@@ -168,7 +168,7 @@ def _corrected(
     failures = {row.effect_id: _why_remaining(row) for row in remaining}
     not_stopped = ended + sum(row.is_unfinished and row.effect_id in failures for row in asked)
     warnings = (_NOT_STOPPED,) if failures else ()
-    return replace(report, stopping=0) + SettleReport(
+    return replace(report, asked_to_stop=0) + SettleReport(
         settled=-not_stopped, taken=ended, failed=len(failures), failures=failures, warnings=warnings
     )
 

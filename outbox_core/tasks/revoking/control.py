@@ -103,8 +103,8 @@ class DurableControl(Control):
                     with without_budget(), assigned(_stored_ids, stored):  # A slow broker is waited for.
                         replies = super().revoke(task_id, destination, terminate, *args, **kwargs)
             self._store_results([task for task in announced if not (task.claimed or task.failed)])
-            lacks_test_broker = outbox._substitute and not self.app.conf.broker_write_url  # noqa: SLF001 - as above
-            if announced and has_broker and not (needs_broker or lacks_test_broker):
+            is_test_without_url = outbox._substitute and not self.app.conf.broker_write_url  # noqa: SLF001 - as above
+            if announced and has_broker and not (needs_broker or is_test_without_url):
                 # Celery's own command would store REVOKED for a running task, which may still succeed.
                 how = {"terminate": True, "signal": signal} if terminates else {}
                 announce_revoked(self.app, [task.task_id for task in announced], destination, **how)

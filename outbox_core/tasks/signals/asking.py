@@ -272,7 +272,8 @@ class _Question:
             return ""
         is_entity = not isinstance(self._target, str)
         if not is_entity or ended is None or ended.holds_signal or ended.revoked or ended.is_erased:
-            error = CallEndedError(f"task {self._task_id} has ended without replying")
+            how = "been cancelled" if ended and ended.revoked else "failed" if ended and ended.is_undone else "ended"
+            error = CallEndedError(f"task {self._task_id} has {how} without replying")
             # An entity's call is followed only if it has had the signal, which leaves it when it is cancelled.
             error.was_delivered = is_entity or ended is None or ended.has_signal or ended.is_erased
             raise error

@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+import pymongo
 import pytest
 from pymongo.client_session import ClientSession
 
@@ -47,6 +48,19 @@ def test_a_renewal_is_one_command(mongo_harness):
     worker.held.renew()
     after = counters("serverStatus")["metrics"]["commands"]
     assert [after[name]["total"] - before[name]["total"] for name in ("update", "find")] == [1, 0]
+
+
+@pytest.mark.promise("E32")
+@pytest.mark.parametrize(("jobs", "limit_s"), [(1, 2.0), (11, 2.2)])
+def test_a_renewal_of_many_leases_has_longer_before_it_looks_for_locks(mongo_harness, monkeypatch, jobs, limit_s):
+    worker = Worker(mongo_harness, "me")
+    for _ in range(jobs):
+        worker.start(ACME)
+    mongo_harness.advance(LEASE / 2)
+    limits, timeout = [], pymongo.timeout
+    monkeypatch.setattr(pymongo, "timeout", lambda seconds: limits.append(seconds) or timeout(seconds))
+    worker.held.renew()
+    assert limits[-1] == pytest.approx(limit_s)
 
 
 @pytest.mark.promise("E32")

@@ -25,7 +25,7 @@ def test_an_ask_was_delivered_although_the_cancelled_call_has_left_its_signal(ti
         return settle(self)
 
     monkeypatch.setattr(Wiring, "_settle_in_test", cancel_first)
-    with pytest.raises(CallEndedError) as ended:
+    with pytest.raises(CallEndedError, match=r"been cancelled|has not read") as ended:
         outbox.ask(task.s("ann"), "add")
     assert len(list(outbox.find_tasks(name="outbox.signal_entity", state="failed"))) == 1
     assert ended.value.was_delivered

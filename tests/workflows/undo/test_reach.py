@@ -199,3 +199,16 @@ def test_a_task_that_has_seen_its_revocation_counts_as_revoked(trips, revoked, i
     trips.settle()
     assert (trips.state, result.state, len(revoked)) == ("cancelled", "REVOKED", 1)
     assert trips.undone == [("bill", "500 tokens" if in_step else None)]
+
+
+def test_an_undo_that_waits_for_a_running_task_is_not_counted_as_an_error(trips):
+    start_family(trips)
+    hold_grandchild(trips)
+    trips.change("cancel")
+    assert {row["state"] for row in rows(trips, "outbox.undo") if row.get("last_error")} == {"pending"}
+    assert trips.outbox.task_summary().total.errors == 0
+
+
+def test_the_list_of_errors_says_that_an_undone_task_cannot_be_retried(trips, cli):
+    trips.start(lambda step: (trips.book(step, "hotel"), 1 / 0))
+    assert "It was undone, so it can be cancelled but not retried." in cli("tasks", "errors")
