@@ -86,6 +86,7 @@ def _print_report(report: CheckReport, *, as_json: bool) -> None:
     if any(group.count > 1 for group in (*groups, *unchecked)):
         say("--json lists the ids of each group")
     if any(group.place.startswith("the exception") for group in groups):
+        say("a worker would fail a task that raises, and run its undos")
         say("handlers such as before_start do not run in a check, so what they set is missing")
     if groups:
         say("see docs/how-to/release-workflow.md")

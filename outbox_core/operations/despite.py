@@ -8,19 +8,27 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.redaction import without_values
+from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.dead_letters import SettleReport
 from outbox_core.engine.workflows.steps import require_name
-from outbox_core.engine.workflows.store.after_error import done_after_error, failed_calls, is_ended_by_undo
+from outbox_core.engine.workflows.store.after_error import (
+    done_after_error,
+    failed_calls,
+    handlers_of_calls,
+    is_ended_by_undo,
+)
 from outbox_core.engine.workflows.store.pages import with_paged_steps
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.display import hidden_in_message, name_mask
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from outbox_core.engine.model.operator_request import OperatorRequest
     from outbox_core.engine.model.stored import StoredEffect
     from outbox_core.engine.store.store import Tenant
+
+    _Caller = tuple[StoredEffect, dict[str, tuple[str, ...]]]
 
 _LISTED = 10
 _LOOSE_CALL = Check.CALL_OUTSIDE_STEP.id
@@ -28,18 +36,50 @@ _LOOSE_CALL = Check.CALL_OUTSIDE_STEP.id
 
 @dataclass(frozen=True, slots=True)
 class _Finding:
-    """The steps that have followed the error of a task, which is the retried one or one that it has called."""
+    """The steps that have followed the error of a task, which is the retried one, a called one or a caller."""
 
     task: StoredEffect
     steps: tuple[str, ...]
     refuses_retry: bool
 
 
+class Callers:
+    """Finds the workflows that have handled a task's failure. Each is read once, because it may have called many."""
+
+    def __init__(self, store: Tenant) -> None:
+        self._store = store
+        self._read: dict[str, _Caller | None] = {}
+
+    def of(self, task: StoredEffect) -> Iterator[tuple[StoredEffect, tuple[str, ...]]]:
+        """Yield each workflow above a called task, with the steps in which it has handled the failure."""
+        below = {task.task_id}
+        while task.members and (found := self._parent(task)) and found[0].task_id not in below:
+            task, handlers = found
+            yield task, tuple(name for task_id in sorted(below) for name in handlers.get(task_id, ()))
+            below.add(task.task_id)
+
+    def _parent(self, task: StoredEffect) -> _Caller | None:
+        parent_id = read_message(task.message).get("parent_id")
+        if not isinstance(parent_id, str):
+            return None
+        if parent_id not in self._read:
+            self._read[parent_id] = None
+            for found in self._store.effects.relatives([parent_id], with_message=True):
+                parent = with_paged_steps(self._store, found)
+                self._read[parent_id] = (parent, handlers_of_calls(parent))
+        return self._read[parent_id]
+
+
 class RetryReview:
     """What a retry of one failed task would go on in spite of, given the steps that the operator has named."""
 
     def __init__(
-        self, store: Tenant, task: StoredEffect, despite: Sequence[str] = (), forgotten: Sequence[int] = ()
+        self,
+        store: Tenant,
+        task: StoredEffect,
+        despite: Sequence[str] = (),
+        forgotten: Sequence[int] = (),
+        callers: Callers | None = None,
     ) -> None:
         """`forgotten` has the positions of the steps that a retry from a step runs again."""
         self._store = store
@@ -54,13 +94,14 @@ class RetryReview:
         """The tasks of which the operator has named every such step."""
         for one in self._tasks:
             done = done_after_error(one, forgotten)
-            masked = _masked(one, done.steps)
-            if unnamed := tuple(
-                masked[name] for name in masked if {_as_shown(name), _as_shown(masked[name])}.isdisjoint(despite)
-            ):
+            if unnamed := _unnamed(one, done.steps, despite):
                 self._open.append(_Finding(one, unnamed, done.refuses_retry))
             elif done.steps:
                 self.accepted.append(one)
+        self._callers = list((callers or Callers(store)).of(task))
+        for caller, steps in self._callers:
+            if unnamed := _unnamed(caller, steps, despite):
+                self._open.append(_Finding(caller, unnamed, refuses_retry=True))
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -74,6 +115,8 @@ class RetryReview:
         for task in self._tasks:
             finished = (step.name for step in task.steps.values() if step.has_worked)
             names.update(*_masked(task, (*finished, *done_after_error(task).steps)).items())
+        for caller, steps in self._callers:
+            names.update(*_masked(caller, steps).items())
         return set(map(_as_shown, names))
 
     @property
@@ -114,7 +157,14 @@ class RetryReview:
         return ""
 
     def _subject(self, task: StoredEffect) -> str:
-        return "it" if task.effect_id == self._task.effect_id else f"its called task {task.name} ({task.task_id})"
+        relation = "caller" if any(task is caller for caller, _steps in self._callers) else "called task"
+        return "it" if task.effect_id == self._task.effect_id else f"its {relation} {task.name} ({task.task_id})"
+
+
+def _unnamed(task: StoredEffect, steps: Sequence[str], despite: Sequence[str]) -> tuple[str, ...]:
+    """Return the masked names of the steps that the operator has not named."""
+    masked = _masked(task, steps) if steps else {}
+    return tuple(shown for name, shown in masked.items() if {_as_shown(name), _as_shown(shown)}.isdisjoint(despite))
 
 
 def _masked(task: StoredEffect, names: Iterable[str]) -> dict[str, str]:

@@ -18,7 +18,7 @@ from outbox_core.engine.workflows.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Si
 from outbox_core.engine.workflows.store.pages import lost_signal_pages, with_paged_steps
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.acceptance import preview_acceptance
-from outbox_core.operations.despite import RetryReview, despite_flags
+from outbox_core.operations.despite import Callers, RetryReview, despite_flags
 from outbox_core.operations.explain.steps import positions_from
 from outbox_core.operations.started_calls import restart_problem
 from outbox_core.operations.tasks.lookup import by_tenant
@@ -49,8 +49,9 @@ class Retry:
         failed = [with_paged_steps(self.store, row) for row in rows if row.state == State.FAILED]
         tasks = [row for row in failed if row.is_task or row.is_match]
         unfit = unsubscribed(self.store, failed, self._is_forgotten) | self._unfit(tasks)
+        callers = Callers(self.store)
         reviews = {
-            row.effect_id: RetryReview(self.store, row, request.despite, request.step_positions)
+            row.effect_id: RetryReview(self.store, row, request.despite, request.step_positions, callers)
             for row in tasks
             if row.effect_id not in unfit and not request.from_start
         }

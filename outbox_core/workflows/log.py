@@ -460,7 +460,8 @@ class StepLog:
             self.writer.store_sent()
         with suppress(Suspension):
             self.retries.store_kept_errors(error)
-            if gate.held is None and self.path_checks.refusal is None:  # Otherwise they are those of the wrong code.
+            # Otherwise they are those of the wrong code.
+            if gate.held is None and self.path_checks.refusal is None and not self.undos.renamed():
                 self.writer.store_undos()
         if isinstance(error, RetryLater) and gate.stopped is None and gate.refusal is None:
             with suppress(InvalidInputError):

@@ -83,7 +83,8 @@ class PathChecks:
             elif path.is_expected(*key) or (stored is None and not path.expected):
                 self.require_finished_steps(f"it reached {place}", key)
         if stored is None or not stored.is_finished or path.is_expected(*key):
-            self._require_undos(f"it reached {place}", key)
+            self._require_undos(f"it reached {place}")
+            self._writer.undos.drop_replaced(key)
         if path.is_expected(*key):
             self._leave_to_patched_worker()
         if path.expected and self.may_begin_new_step():
@@ -123,9 +124,9 @@ class PathChecks:
         if step is not None:
             self.stop(check, what, step)
 
-    def _require_undos(self, what: str, key: StepKey | None = None) -> None:
+    def _require_undos(self, what: str) -> None:
         """Stop the body if it has renamed an undo. A parallel branch may still meet the stored one."""
-        if undo := self._writer.undos.renamed(key):
+        if undo := self._writer.undos.renamed():
             branch = self._table.numbers.branch(with_others=True)
             if branch.is_body and not branch.has_others:
                 self.stop(Check.WORKFLOW_CHANGED, what, undo)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
@@ -75,13 +76,24 @@ class Undos:
         if self._is_new_behind and not self._table.path.may_skip:
             yield from (undo for undo in self._undos.values() if undo.signature and undo.use > self._uses[undo.name])
 
-    def renamed(self, next_step: StepKey | None = None) -> Undo | None:
-        """Return a stored undo that the run has left out for a new one, so that the same work would be undone twice.
+    def renamed(self) -> Undo | None:
+        """Return a stored undo beside which the run has added a new one for finished work, which both might undo.
 
-        A correct run can add other undos than an earlier one, but neither before finished work nor for the same step.
+        The run has either left it out, or has added it twice, because an undo of its name now comes before it.
         """
-        is_behind = any(self._is_new_behind.values())
-        return next((undo for undo in self._unmet() if is_behind or (undo.name, undo.step_number) == next_step), None)
+        behind = [self._undos[at] for at, is_behind in self._is_new_behind.items() if is_behind]
+        if not behind or self._table.path.may_skip:
+            return None
+        stored = self._table.workflow.undos.values()
+        shifted = (one for one in stored if one.signature and any(replace(new, use=one.use) == one for new in behind))
+        steps = self._table.steps
+        unmet = (one for one in self._unmet() if not ((step := steps.get(_step_of(one))) and step.in_handler))
+        return next(chain(unmet, shifted), None)
+
+    def drop_replaced(self, next_step: StepKey) -> None:
+        """Drop the stored undo of a step that is about to be repeated, if the run has added another one instead."""
+        for undo in [one for one in self._unmet() if _step_of(one) == next_step]:
+            self._change(self._positions[undo.name, undo.use], undo.dropped(is_after_step=True))
 
     def add(self, name: str, signature: Any, *, on_failure: bool) -> None:
         """Add an undo for the next step of this name, unless an earlier run has."""
@@ -115,14 +127,14 @@ class Undos:
         path = self._table.path
         if path.has_arrived or sys.exception() or not self._table.numbers.body():
             return False
-        return bool(path.expected or path.step_ahead(runners=[BODY]))
+        return bool((path.expected and not path.expected.beside_branches) or path.step_ahead(runners=[BODY]))
 
     def _is_open(self, undo: Undo) -> bool:
         """Return whether an undo's step is still to be done, so that this run's signature replaces the stored one.
 
         That revives an undo which was dropped after a step that will be repeated, as after a retry.
         """
-        key = (undo.name, undo.step_number)
+        key = _step_of(undo)
         has_outcome = key in self._table.steps or any(step.key == key for step in self._table.workflow.set_aside)
         return bool(undo.step_number) and not has_outcome
 
@@ -195,8 +207,6 @@ class Undos:
         if self._undos:
             self._drop_repeated(has_ended=False)
         changes, self._unwritten = self._unwritten, {}
-        if changes and self.renamed():  # The stored undo stands for the new one, until the run meets it or is stopped.
-            self._unwritten = {at: changes.pop(at) for at in list(changes) if self._is_new_behind.get(at)}
         return changes
 
     def pass_on(self, replacement: Any, hidden: Sequence[str]) -> None:
@@ -219,19 +229,23 @@ class Undos:
         signatures = {call[:2] for call in inherited}
         for position, undo in list(self._undos.items()) if inherited else ():
             if undo.use and (undo.name, undo.signature) in signatures:
-                step = self._table.steps.get((undo.name, undo.step_number))
+                step = self._table.steps.get(_step_of(undo))
                 is_known = has_ended or (step is not None and step.is_settled(self._run.now()))
                 if is_known and _call_of(self._with_result(undo)) in inherited:
                     self._change(position, undo.dropped(is_after_step=True))
 
     def _with_result(self, undo: Undo) -> Undo:
-        step = self._table.steps.get((undo.name, undo.step_number)) if undo.use else None
+        step = self._table.steps.get(_step_of(undo)) if undo.use else None
         return undo if step is None else replace(undo, result=self._encoded_result(step))
 
     def _encoded_result(self, step: StoredStep) -> str:
         if step.signal is None:
             return step.value
         return encode_value(self._task.app, self._task.serializer, f"step {step.label!r}", self._table.value_of(step))
+
+
+def _step_of(undo: Undo) -> StepKey:
+    return undo.name, undo.step_number
 
 
 def _call_of(undo: Undo) -> tuple[str, str, str, bool]:

@@ -76,6 +76,37 @@ def test_a_retry_by_filter_skips_only_the_refused_task(timed):
         assert (report.settled, list(report.failures)) == (1, [service.row.effect_id])
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("raises", [False, True])
+def test_a_retry_of_a_called_task_names_the_steps_that_have_handled_its_failure(timed, raises, is_nested):
+    def code(step):
+        try:
+            step.call("ship", (middle.s() if is_nested else shipping).set(task_id="called"))
+        except OSError:
+            service.do(step, "refund")
+            if raises:
+                raise
+
+    service = Service(timed)
+    shipping = timed.value.si("ship")
+
+    @partial(type(timed.app).task, timed.app, name="middle", bind=True, shared=False)
+    def middle(task):
+        task.step.call("ship", shipping)
+
+    timed.broken.add("ship")
+    service.start(code)
+    timed.broken.clear()
+    retry = partial(service.outbox.find_tasks(name=timed.value.name, state="failed").change, "retry", **OPERATOR)
+    for dry_run in (True, False):
+        report = retry(dry_run=dry_run)
+        assert (report.settled, report.needs_despite) == (0, ("refund",))
+    assert "its caller process (one) finished the step 'refund'" in "".join(report.failures.values())
+    assert retry(despite=["refund"]).settled == 1
+    timed.work()
+    assert service.done == ["refund", "ship"]
+
+
 def test_despite_applies_only_to_a_retry(timed):
     with pytest.raises(InvalidInputError, match="applies only to"):
         refunded(timed).change("cancel", despite=["refund"])

@@ -1,5 +1,7 @@
 """What a release may change about the undos of calls in progress."""
 
+import asyncio
+
 import pytest
 
 from tests.workflows.releases import Service
@@ -91,15 +93,25 @@ def test_an_accepted_change_keeps_both_undos(flows):
     assert service.done == ["charge", "undo refund", "undo charge"]
 
 
-@pytest.mark.parametrize("fails", ["in the step", "after the step"])
-def test_a_retry_fails_if_a_release_renames_only_its_undo(flows, fails):
+def test_a_renamed_undo_replaces_that_of_a_step_which_is_repeated(flows):
     service = Service(flows)
-    service.start(with_undos(service, "charge", fails=fails))
+    service.start(with_undos(service, "charge", fails="in the step"))
+    service.release(with_undos(service, "refund"))
+    service.change("retry")
+    service.resume()
+    assert (service.state, service.held_at) == ("suspended", "")
+    service.change("cancel")
+    assert service.done == ["charge", "undo refund"]
+
+
+def test_a_retry_fails_if_a_release_renames_only_the_undo_of_a_finished_step(flows):
+    service = Service(flows)
+    service.start(with_undos(service, "charge", fails="after the step"))
     service.release(with_undos(service, "refund"))
     service.change("retry")
     assert "with another undo in place of 'charge'" in service.error
     service.change("cancel")
-    assert [one for one in service.done if one != "charge"] == ["undo charge"]
+    assert service.done == ["charge", "undo charge"]
 
 
 def test_a_run_that_raises_before_it_could_be_held_adds_no_renamed_undo(flows):
@@ -140,3 +152,74 @@ def test_a_retry_can_try_another_step_with_its_own_undo(flows):
     assert (service.state, service.held_at) == ("suspended", "")
     service.change("cancel")
     assert service.done == ["undo second", "undo first"]
+
+
+def test_a_call_is_held_if_a_new_undo_takes_the_place_of_one_with_its_name(flows):
+    def charging(*with_undo):
+        def code(step):
+            for part in ("deposit", "balance"):
+                if part in with_undo:
+                    step.add_undo("charge", flows.value.si(f"undo {part}"))
+                service.do(step, "charge", part)
+            step.wait_for("paid")
+
+        return code
+
+    service = Service(flows)
+    service.start(charging("balance"))
+    service.release(charging("deposit", "balance"))
+    service.resume()
+    assert service.held_at
+    service.change("cancel")
+    assert service.done == ["deposit", "balance", "undo balance"]
+
+
+def test_a_release_can_add_an_undo_although_a_handler_has_left_one(flows):
+    def first(step):
+        service.do(step, "charge")
+        try:
+            int("no answer")
+        except ValueError:
+            step.add_undo("ticket", flows.value.si("undo ticket"), on_failure=False)
+            service.do(step, "ticket")
+            raise
+
+    service = Service(flows)
+    service.start(first)
+    service.release(with_undos(service, "charge"))
+    service.change("retry", despite=["ticket"])
+    assert (service.state, service.held_at) == ("suspended", "")
+    service.change("cancel")
+    assert service.done[2:] == ["undo charge", "undo ticket"]
+
+
+def test_the_body_adds_an_undo_before_a_branch_has_met_its_own_again(flows):
+    async def code(step):
+        async def ask():
+            if service.done:  # It is slower when the call resumes.
+                await has_rented.wait()
+            await step.add_undo("ask", flows.value.si("undo ask"))
+            await service.do(step, "ask")
+            is_asking.set()
+            await step.wait_for("answer")
+
+        async def prepare():
+            await is_asking.wait()
+            await asyncio.sleep(0.2)
+
+        def rent():
+            flows.do("rent")
+            service.outbox.revoke("one")
+
+        is_asking, has_rented = asyncio.Event(), asyncio.Event()
+        branch = asyncio.create_task(ask())
+        await step.run("prepare", prepare)
+        await step.add_undo("rent", flows.value.si("undo rent"))
+        await step.run("rent", rent)
+        has_rented.set()
+        await branch
+
+    service = Service(flows, is_async=True)
+    service.start(code)
+    service.signal("answer")
+    assert service.done == ["ask", "rent", "undo rent", "undo ask"]

@@ -66,6 +66,21 @@ def _last_handlers(steps: Sequence[StepEntry]) -> Sequence[StepEntry]:
     return () if is_raised_again else steps[start:]
 
 
+def handlers_of_calls(caller: StoredEffect) -> dict[str, tuple[str, ...]]:
+    """Return, by the ids of a workflow's failed called tasks, the steps in which it has handled their failure."""
+    steps = list(caller.steps.values())
+    found: dict[str, tuple[str, ...]] = {}
+    for at, call in enumerate(steps):
+        if call.children and call.has_error:
+            handlers = takewhile(lambda step: step.in_handler, steps[at + 1 :])
+            names = dict.fromkeys(step.name for step in handlers if step.has_worked and step.blocks_retry)
+            found |= dict.fromkeys(call.children, tuple(names))
+    done = done_after_error(caller)
+    for call in caller.still_set_aside:
+        found |= dict.fromkeys(call.children, done.steps if done.refuses_retry and call.handled_by else ())
+    return found
+
+
 def failed_calls(store: Tenant, caller: StoredEffect, *, with_message: bool = False) -> Iterator[StoredEffect]:
     """Yield the failed tasks that run again if their caller is retried, and those that they have called in turn."""
     seen = {caller.task_id}
