@@ -431,14 +431,14 @@ def first_offer(code):
     run_with_app(code)
     offered = []
 
-    @shop.app.task(name="shop.get_offer", bind=True)
+    @shop.app.task(name="shop.get_offer", bind=True, throws=(KeyError,))
     def get_offer(self, name, _order_id):
         self.step.sleep("think", {"ann": "3m", "bob": "1m", "eve": "1h"}[name])
         self.step.run("offer", offered.append, name)
         return name
 
     shop.get_offer = get_offer
-    for couriers, expected in ((["ann", "bob", "eve"], ["bob"]), (["eve"], [])):
+    for couriers, expected in ((["unknown", "ann", "bob", "eve"], ["bob"]), (["eve"], [])):
         for test in rounds():
             with test:
                 offered.clear()
