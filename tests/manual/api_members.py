@@ -89,8 +89,8 @@ MEMBERS = {
     "Rows": "delete restore",
     "Run": "effect_id tenant event attempt transaction ahold_limit hold_limit",
     "Schedule": "tenant_id schedule_id cron timezone type data catch_up next_at last_at after",
-    "SettleReport": "settled taken failed rows failures until ended warnings remains needs_despite undos seen "
-    "asked_to_stop",
+    "SettleReport": "settled taken failed rows failures until ended warnings remains needs_despite undos "
+    "asked_to_stop seen",
     "Signal": "name value id sent_at",
     "Start": "BEGINNING LATEST",
     "StartedWork": "subscription name state effect_id",
