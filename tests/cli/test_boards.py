@@ -149,7 +149,7 @@ def test_a_list_of_effects_distinguishes_projections_from_launches(
     with closing(Outbox.from_settings()) as found:
         found.drain_tenant("t")
     header, row = (line.split() for line in text("effects", "list", *T).splitlines())
-    assert header[2] == "bot"
+    assert header[2] == "name"
     assert row[1:3] == ["(projection)", "pending"]
 
 

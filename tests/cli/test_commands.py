@@ -158,7 +158,7 @@ def test_a_listing_shows_each_effects_outcome_and_the_command_for_the_next_page(
     rows.update_one({"_id": "t|e1|r"}, {"$set": {**told, "state": "failed"}})
     result = CliRunner().invoke(outbox, ["effects", "list", "--tenant", "t"])
     head, *lines = result.stdout.splitlines()
-    columns = ["seq", "subscription", "bot", "state", "outcome", "failures", "due", "finished", "effect", "last error"]
+    columns = ["seq", "subscription", "name", "state", "outcome", "failures", "due", "finished", "effect", "last error"]
     starts = [head.index(name) for name in columns]
     cells = [[line[a:b].strip() for a, b in zip(starts, [*starts[1:], None], strict=True)] for line in lines]
     due = cells[0].pop(6)

@@ -121,7 +121,7 @@ def test_every_action_leads_to_a_page_that_exists(page, documents):
 
 @pytest.fixture
 def limited(documents):
-    options = {"base": DurableTask, "shared": False, "limit": Limit("mail", rate_limit="1/s")}
+    options = {"base": DurableTask, "shared": False, "limit": Limit("letters", rate_limit="1/s")}
     documents.process.app.task(name="mail", **options)(echo)
     documents.start(documents.reviewing)
 
@@ -130,9 +130,9 @@ def limited(documents):
 @pytest.mark.parametrize(
     ("query", "label", "wrong", "error", "right", "outcome"),
     [
-        ("do=set-limit&name=mail", "Rate", f'"{MARKUP}', "is not a rate", "5/m", "Changed."),
-        ("do=hold-limit&name=mail", "Duration", "soon", "is not a duration", "5m", "Held."),
-        ("do=hold-limit&name=mail", "Duration", "0s", "must be above 0", "5m", "Held."),
+        ("do=set-limit&name=letters", "Rate", f'"{MARKUP}', "is not a rate", "5/m", "Changed."),
+        ("do=hold-limit&name=letters", "Duration", "soon", "is not a duration", "5m", "Held."),
+        ("do=hold-limit&name=letters", "Duration", "0s", "must be above 0", "5m", "Held."),
         ("do=signal&signal=review&id=one", "Value", "</textarea>", "double quotes", "1", "The signal is stored."),
     ],
 )
@@ -156,7 +156,7 @@ def test_a_wrong_value_is_shown_with_its_error(page, query, label, wrong, error,
 def test_the_form_returns_also_if_its_value_is_refused_late(page, monkeypatch):
     is_shown, set_limit = threading.Event(), Outbox.set_limit
     monkeypatch.setattr(Outbox, "set_limit", lambda *args, **kwargs: is_shown.wait(30) and set_limit(*args, **kwargs))
-    page.goto("/outbox/action?do=set-limit&name=mail")
+    page.goto("/outbox/action?do=set-limit&name=letters")
     page.get_by_label("Rate").fill("fast")
     confirm(page, re.compile("Working|no answer yet"))
     is_shown.set()

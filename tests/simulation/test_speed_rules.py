@@ -267,7 +267,7 @@ RULES = {
     "resumed-by-outcome": Rule("outbox_core.engine.settle.writer.resuming_call", returning(), STEPS, MEAN),
 }
 QUICK = {"stream", "claim-by-id", "claim-from-document", "overflow", "stored-as-claimed", "combined-write"}
-SEEDS = {"flood": 5, "poll-gap": 6, "sampling": 3}
+SEEDS = {"few-beside-lines": 2, "flood": 5, "poll-gap": 6, "sampling": 3}
 """These figures depend on which worker or thread wins each race, so they are the means of several runs."""
 
 measured = cache(Load.measure)

@@ -9,9 +9,8 @@ from outbox_core import ContentionError
 from outbox_core.common.system import SystemClock
 from outbox_core.engine.mongo.errors import LOCK_TIMEOUT
 from outbox_core.engine.mongo.transactions import transacted
-from outbox_core.engine.store import revocations
+from outbox_core.engine.store import revocations, workers
 from outbox_core.schema.changes import INSIST_S
-from outbox_core.subscriptions import pausing
 from tests.cluster.failpoints import failing
 
 pytestmark = pytest.mark.promise("O18")
@@ -85,7 +84,7 @@ def test_revoke_waits_for_the_workers_if_its_trial_is_refused(app, echo, mongo_h
         return answers[-1]
 
     monkeypatch.setattr(revocations, "can_upsert", refused)
-    monkeypatch.setattr(pausing, "may_have_workers", lambda _: True)
+    monkeypatch.setattr(workers, "may_have_workers", lambda _: True)
     with mongo_harness.database.client.start_session() as session, session.start_transaction():
         result = echo.apply_async(session=session)
         app.outbox.revoke(result.id)

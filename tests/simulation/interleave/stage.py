@@ -85,8 +85,7 @@ class SteppedStore(FaultyStore):
         self._stage = stage
         self._scheduler = stage.scheduler
 
-    def _proxy(self, name: str, protocol: type, port: object) -> Any:
-        del protocol
+    def _proxy(self, name: str, port: object) -> Any:
         return _Port(lambda method: self._stepped(name, method, port))
 
     def _stepped(self, name: str, method: str, port: object) -> Callable[..., Any]:
