@@ -13,7 +13,7 @@ from beat_schedule import TICKS
 from outbox_core.settings import load_settings
 from outbox_core.subscriptions.bots import registry
 from outbox_core.tasks.no_broker import has_no_broker
-from outbox_core.telemetry.logs import apply_format
+from outbox_core.telemetry.logs import apply_format, configure_structlog
 from outbox_core.worker.celery.beat import ticks
 from outbox_core.worker.celery.broker import RETRY_SETTINGS
 from outbox_core.worker.celery.install import DutyQueues, install
@@ -73,6 +73,7 @@ def _declare_bot_queues(_hostname: object) -> None:
 def _apply_log_format(logger: logging.Logger, **_kwargs: object) -> None:
     """Celery still controls levels, files and stdout redirection. `plain` keeps its format and only redacts secrets."""
     apply_format(logger, settings.log_format)
+    configure_structlog(settings.log_format)
 
 
 @signals.worker_process_init.connect

@@ -14,7 +14,8 @@ from uuid import uuid4
 from celery import chain, chord, group
 from celery.exceptions import Ignore
 
-from outbox_core import Call, Limit, Match, RetryLater
+import outbox_core
+from outbox_core import Limit, Match, RetryLater
 from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES
 
 LIMIT = Limit("programs", rate_limit=LIMIT_RATE, burst=LIMIT_BURST, concurrency=2, per_tenant=True)
@@ -286,7 +287,8 @@ class Run:
     async def do_receive(self, operation):
         sources = [self.started[name] for name in operation["calls"]] + ["go"] * operation["signals"]
         first = await awaited(self.step.receive(operation["name"], sources, operation["timeout"]))
-        return first.name if isinstance(first, Call) else first and first.value
+        # `Call` is not imported, because workers of the last release run this module too.
+        return first.name if isinstance(first, outbox_core.Call) else first and first.value
 
     async def do_get(self, operation):
         return _plain(await awaited(self.started[operation["call"]].get(operation["propagate"])))

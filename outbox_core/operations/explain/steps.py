@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.redaction import redact_value, without_values
 from outbox_core.engine.model.call_messages import read_message
 from outbox_core.engine.model.states import State
+from outbox_core.engine.mongo.client import UnlessIndexIsPending
 from outbox_core.engine.workflows.signal_lines import line_of_entity, line_of_task
 from outbox_core.engine.workflows.steps import StepKind
 from outbox_core.operations.explain.model import QuestionSummary, SignalSummary, StartedCall, StepSummary, WaitSummary
@@ -152,11 +153,12 @@ def waiting_signals(store: Tenant, task: StoredEffect) -> tuple[list[Signal], in
             lines.append(line_of_entity(task.unique_key))
     waiting: list[Signal] = []
     others = 0
-    for line in lines:
-        first, has_more = store.effects.waiting_signals(line, _SHOWN_WAITING)
-        waiting += [one.signal for one in first]
-        if has_more:
-            others += max(store.effects.count_waiting(line, with_size=False).signals - len(first), 0)
+    with UnlessIndexIsPending():  # No worker has started yet.
+        for line in lines:
+            first, has_more = store.effects.waiting_signals(line, _SHOWN_WAITING)
+            waiting += [one.signal for one in first]
+            if has_more:
+                others += max(store.effects.count_waiting(line, with_size=False).signals - len(first), 0)
     return waiting, others
 
 
