@@ -47,7 +47,7 @@ def test_a_caller_that_ran_a_step_after_the_failure_waits_for_its_own_retry(flow
             raise
 
     caller = failed_call(flows, pay)
-    change(flows, "retry", "b")
+    change(flows, "retry", "b", despite=["refund"])
     assert state(flows, caller) == "failed"
     change(flows, "retry", caller, despite=["refund"])
     assert (state(flows, caller), flows.ran("value").count("b")) == ("succeeded", 1)
