@@ -74,25 +74,22 @@ class RetryReview:
     """What a retry of one failed task would go on in spite of, given the steps that the operator has named."""
 
     def __init__(
-        self,
-        store: Tenant,
-        task: StoredEffect,
-        despite: Sequence[str] = (),
-        forgotten: Sequence[int] = (),
-        callers: Callers | None = None,
+        self, store: Tenant, task: StoredEffect, request: OperatorRequest | None = None, callers: Callers | None = None
     ) -> None:
-        """`forgotten` has the positions of the steps that a retry from a step runs again."""
+        """Without a `request`, review a retry that names no step and keeps them all."""
+        despite, forgotten = (request.despite, request.step_positions) if request else ((), ())
+        from_start = request is not None and request.from_start
         self._store = store
         self._task = task
-        # A retry from a step cancels the failed calls.
-        tasks = [task] if forgotten else [task, *failed_calls(store, task, with_message=True)]
+        # A retry from a step or from the start cancels the failed calls.
+        tasks = [task] if forgotten or from_start else [task, *failed_calls(store, task, with_message=True)]
         self._tasks = [with_paged_steps(store, one) for one in tasks]
         self.called = [one.effect_id for one in tasks[1:]]
         """The failed tasks that run again with it."""
         self._open: list[_Finding] = []
         self.accepted: list[StoredEffect] = []
         """The tasks of which the operator has named every such step."""
-        for one in self._tasks:
+        for one in () if from_start else self._tasks:
             done = done_after_error(one, forgotten)
             if unnamed := _unnamed(one, done.steps, despite):
                 self._open.append(_Finding(one, unnamed, done.refuses_retry))

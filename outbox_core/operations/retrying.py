@@ -45,16 +45,12 @@ class Retry:
 
     def review(self, rows: Iterable[StoredEffect]) -> tuple[SettleReport, dict[str, RetryReview]]:
         """Return the refusals and warnings, and by their ids the reviews of the tasks that are otherwise fit."""
-        request = self.request
         failed = [with_paged_steps(self.store, row) for row in rows if row.state == State.FAILED]
         tasks = [row for row in failed if row.is_task or row.is_match]
         unfit = unsubscribed(self.store, failed, self._is_forgotten) | self._unfit(tasks)
         callers = Callers(self.store)
-        reviews = {
-            row.effect_id: RetryReview(self.store, row, request.despite, request.step_positions, callers)
-            for row in tasks
-            if row.effect_id not in unfit and not request.from_start
-        }
+        fit = (row for row in tasks if row.effect_id not in unfit)
+        reviews = {row.effect_id: RetryReview(self.store, row, self.request, callers) for row in fit}
         report = SettleReport(failed=len(unfit), failures=unfit)
         return sum((review.report() for review in reviews.values()), report), reviews
 

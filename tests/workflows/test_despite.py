@@ -76,9 +76,9 @@ def test_a_retry_by_filter_skips_only_the_refused_task(timed):
         assert (report.settled, list(report.failures)) == (1, [service.row.effect_id])
 
 
-@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("is_nested", "from_start"), [(False, False), (True, False), (False, True)])
 @pytest.mark.parametrize("raises", [False, True])
-def test_a_retry_of_a_called_task_names_the_steps_that_have_handled_its_failure(timed, raises, is_nested):
+def test_a_retry_of_a_called_task_names_the_steps_that_have_handled_its_failure(timed, raises, is_nested, from_start):
     def code(step):
         try:
             step.call("ship", (middle.s() if is_nested else shipping).set(task_id="called"))
@@ -97,7 +97,8 @@ def test_a_retry_of_a_called_task_names_the_steps_that_have_handled_its_failure(
     timed.broken.add("ship")
     service.start(code)
     timed.broken.clear()
-    retry = partial(service.outbox.find_tasks(name=timed.value.name, state="failed").change, "retry", **OPERATOR)
+    failed = service.outbox.find_tasks(name=timed.value.name, state="failed")
+    retry = partial(failed.change, "retry", from_start=from_start, **OPERATOR)
     for dry_run in (True, False):
         report = retry(dry_run=dry_run)
         assert (report.settled, report.needs_despite) == (0, ("refund",))
