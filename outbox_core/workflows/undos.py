@@ -87,12 +87,12 @@ class Undos:
         stored = self._table.workflow.undos.values()
         shifted = (one for one in stored if one.signature and any(replace(new, use=one.use) == one for new in behind))
         steps = self._table.steps
-        unmet = (one for one in self._unmet() if not ((step := steps.get(_step_of(one))) and step.in_handler))
+        unmet = (one for one in self._unmet() if not ((step := steps.get(one.step_key)) and step.in_handler))
         return next(chain(unmet, shifted), None)
 
     def drop_replaced(self, next_step: StepKey) -> None:
         """Drop the stored undo of a step that is about to be repeated, if the run has added another one instead."""
-        for undo in [one for one in self._unmet() if _step_of(one) == next_step]:
+        for undo in [one for one in self._unmet() if one.step_key == next_step]:
             self._change(self._positions[undo.name, undo.use], undo.dropped(is_after_step=True))
 
     def add(self, name: str, signature: Any, *, on_failure: bool) -> None:
@@ -134,7 +134,7 @@ class Undos:
 
         That revives an undo which was dropped after a step that will be repeated, as after a retry.
         """
-        key = _step_of(undo)
+        key = undo.step_key
         has_outcome = key in self._table.steps or any(step.key == key for step in self._table.workflow.set_aside)
         return bool(undo.step_number) and not has_outcome
 
@@ -229,23 +229,19 @@ class Undos:
         signatures = {call[:2] for call in inherited}
         for position, undo in list(self._undos.items()) if inherited else ():
             if undo.use and (undo.name, undo.signature) in signatures:
-                step = self._table.steps.get(_step_of(undo))
+                step = self._table.steps.get(undo.step_key)
                 is_known = has_ended or (step is not None and step.is_settled(self._run.now()))
                 if is_known and _call_of(self._with_result(undo)) in inherited:
                     self._change(position, undo.dropped(is_after_step=True))
 
     def _with_result(self, undo: Undo) -> Undo:
-        step = self._table.steps.get(_step_of(undo)) if undo.use else None
+        step = self._table.steps.get(undo.step_key) if undo.use else None
         return undo if step is None else replace(undo, result=self._encoded_result(step))
 
     def _encoded_result(self, step: StoredStep) -> str:
         if step.signal is None:
             return step.value
         return encode_value(self._task.app, self._task.serializer, f"step {step.label!r}", self._table.value_of(step))
-
-
-def _step_of(undo: Undo) -> StepKey:
-    return undo.name, undo.step_number
 
 
 def _call_of(undo: Undo) -> tuple[str, str, str, bool]:

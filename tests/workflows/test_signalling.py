@@ -19,6 +19,7 @@ from outbox_core.testing import OutboxTest
 from tests.tasks.canvas.shop import OPERATOR
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
+from tests.workflows.releases import Service
 
 pytestmark = pytest.mark.promise("T13")
 
@@ -243,6 +244,15 @@ def test_a_revoked_task_refuses_a_new_signal_before_a_worker_has_ended_it(flows)
     assert outbox.signal(waiting.id, "item", signal_id="first") is True
     with pytest.raises(InvalidInputError, match="has been cancelled"):
         outbox.signal(waiting.id, "item", signal_id="second")
+
+
+def test_a_task_that_has_succeeded_although_it_was_revoked_is_not_said_to_be_cancelled(flows):
+    service = Service(flows)
+    service.start(lambda _step: None)
+    service.edit({"$set": {"revoked": True}})  # As a revocation does that arrives just before the outcome.
+    assert service.state == "succeeded"
+    with pytest.raises(InvalidInputError, match="has finished"):
+        service.signal("item")
 
 
 def test_a_task_that_signals_a_revoked_call_is_told_without_failing(flows):

@@ -195,7 +195,8 @@ class _Question:
             with suppress(EffectNotFoundError, TransientError):
                 task = find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
                 if task.revoked and not task.has_signal:
-                    raise CallEndedError(f"task {task.task_id} has been cancelled, so it takes no signals")
+                    how = "been cancelled" if task.was_cancelled else "finished"
+                    raise CallEndedError(f"task {task.task_id} has {how}, so it takes no signals")
         raise InvalidInputError(f"task {self._task_id} has had another signal with the id {self._signal_id!r}")
 
     def _restore(self, recorded: list[str] | bool | None) -> Answer:  # noqa: FBT001 - a recorded value
@@ -272,7 +273,8 @@ class _Question:
             return ""
         is_entity = not isinstance(self._target, str)
         if not is_entity or ended is None or ended.holds_signal or ended.revoked or ended.is_erased:
-            how = "been cancelled" if ended and ended.revoked else "failed" if ended and ended.is_undone else "ended"
+            how = "failed" if ended and ended.is_undone else "ended"
+            how = "been cancelled" if ended and ended.was_cancelled else how
             error = CallEndedError(f"task {self._task_id} has {how} without replying")
             # An entity's call is followed only if it has had the signal, which leaves it when it is cancelled.
             error.was_delivered = is_entity or ended is None or ended.has_signal or ended.is_erased

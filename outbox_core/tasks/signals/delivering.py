@@ -350,7 +350,7 @@ def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, 
 def require_unfinished(recipient: Recipient) -> None:
     """Raise CallEndedError unless a task takes signals."""
     if not recipient.open or recipient.is_ending:
-        how = "been cancelled" if recipient.revoked else "finished"
+        how = "been cancelled" if recipient.was_cancelled else "finished"
         raise CallEndedError(f"task {recipient.task_id} has {how}, so it takes no signals")
     if recipient.is_closed:
         raise CallEndedError(f"task {recipient.task_id} has closed its inbox, so it takes no signals")

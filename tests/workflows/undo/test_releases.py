@@ -104,6 +104,25 @@ def test_a_renamed_undo_replaces_that_of_a_step_which_is_repeated(flows):
     assert service.done == ["charge", "undo refund"]
 
 
+def test_a_renamed_undo_replaces_that_of_a_call_which_is_repeated(flows):
+    def calling(name):
+        def code(step):
+            step.add_undo(name, flows.value.si(f"undo {name}"), on_failure=False)
+            step.call("charge", flows.value.si("charge"))
+            step.wait_for("paid")
+
+        return code
+
+    service = Service(flows)
+    flows.broken.add("charge")
+    service.start(calling("charge"))
+    flows.broken.clear()
+    service.release(calling("refund"))
+    service.change("retry")
+    service.change("cancel")
+    assert service.done == ["charge", "undo refund"]
+
+
 def test_a_retry_fails_if_a_release_renames_only_the_undo_of_a_finished_step(flows):
     service = Service(flows)
     service.start(with_undos(service, "charge", fails="after the step"))
@@ -213,11 +232,13 @@ def test_the_body_adds_an_undo_before_a_branch_has_met_its_own_again(flows):
 
         is_asking, has_rented = asyncio.Event(), asyncio.Event()
         branch = asyncio.create_task(ask())
-        await step.run("prepare", prepare)
-        await step.add_undo("rent", flows.value.si("undo rent"))
-        await step.run("rent", rent)
-        has_rented.set()
-        await branch
+        try:
+            await step.run("prepare", prepare)
+            await step.add_undo("rent", flows.value.si("undo rent"))
+            await step.run("rent", rent)
+        finally:
+            has_rented.set()
+            await branch
 
     service = Service(flows, is_async=True)
     service.start(code)

@@ -165,6 +165,7 @@ class Inboxes(UniqueKeys):
             is_undone=bool(stored.undone_by),
             is_erased=stored.is_erased,
             is_signal_unread=task["unread"].get("has_id", False),
+            was_cancelled=stored.was_cancelled,
         )
 
     def await_majority(self, recipient: Recipient) -> None:
