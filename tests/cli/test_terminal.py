@@ -166,7 +166,7 @@ def test_every_table_is_readable_at_80_columns(app):
         shown = on_a_terminal(command)
         print(f"$ outbox {command}\n{shown}")  # noqa: T201 - `pytest -s` shows every table
         table = re.sub(r"^latest lifecycle event .*", "", shown).partition("Last failure:")[0]
-        table = table.partition("\nPaused: ")[0]  # That sentence ends in a command, which must not be wrapped.
+        table = re.sub(r"\nPaused: .*", "", table)  # That sentence ends in a command, which must not be wrapped.
         assert set(words) <= set(table.split()), command
         assert [line for line in table.splitlines() if len(line) > 80 and " " in line] == [], command
 

@@ -49,7 +49,6 @@ NOT_STRUCK = {
     "effects.is_uncommitted": "it only decides how long a revocation waits for live workers",
     "effects.overtaking_call": "it precedes a run with no write between, and only chooses that run's arguments",
     "effects.count_waiting": "only `waiting_amount`, which is struck, decides anything by it",
-    "effects.lock_counters": "it begins an outcome's transaction after a conflict, whose later commands are struck",
     "effects.line_start": "only `calls_for_unread`, which is struck, calls it",
     "effects.left_signal": "it only tells the sender of an `ask` where to look for the reply",
     "effects.unique_task": "it only keeps an entity from asking itself",

@@ -5,6 +5,7 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import groupby
 from types import SimpleNamespace
+from unittest.mock import patch
 
 from celery import Celery, chord
 
@@ -16,6 +17,7 @@ from outbox_core.engine.model.revocations import LONGEST_TRANSACTION
 from outbox_core.engine.model.stored_queues import StoredQueue
 from outbox_core.engine.run.running import acting_for, assigned
 from outbox_core.engine.run.slice import run_slice
+from outbox_core.engine.settle.writer import OutcomeWriter
 from outbox_core.engine.store.audit import MongoAuditLog
 from outbox_core.engine.workflows.chords import CHECK, END
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
@@ -175,6 +177,13 @@ def _run(scene, actor):
     shared_claims(scene, actor)
 
 
+def _run_after_a_conflict(scene, actor):
+    """An outcome that has had a write conflict first locks the ordering keys of its calls."""
+    write = OutcomeWriter.write
+    with patch.object(OutcomeWriter, "write", lambda self, finished, **_: write(self, finished, had_conflict=True)):
+        _run(scene, actor)
+
+
 def _enqueue_and_run(scene, actor):
     enqueue_tasks(actor.faulty, actor.runtime, _call(scene))
     _run(scene, actor)
@@ -321,6 +330,13 @@ OF_TASKS = (
         "replace",
         _stored(become, {"signature": step.s().set(task_id="a") | step.s()}, chain=[step.s().set(task_id="next")]),
         _runs("a", "first", "next"),
+    ),
+    _play(
+        "ordered link after a conflict",
+        _stored(link=step.s().set(ordering_key="order")),
+        _ends_with(DONE, DONE),
+        _run_after_a_conflict,
+        recover=lambda _scene, actor: actor.store.effects.unblock(),
     ),
     _play("ordered replace", _stored_in_order, _replacement_precedes_next),
     *(
