@@ -49,13 +49,8 @@ def test_every_page_has_a_case():
 def measure_all(database, samples, size):
     history.fill(database, samples, size)
     app = shop.build()
-    # To save time, the commands share one connection, and only `schema` and `doctor` check the schema.
-    with (
-        closing(app.outbox),
-        mock.patch.object(app.outbox, "close"),
-        mock.patch("outbox_core.cli.opening._check_schema"),
-        serving(app, **BASIC) as flower,
-    ):
+    # To save time, the commands share one connection.
+    with closing(app.outbox), mock.patch.object(app.outbox, "close"), serving(app, **BASIC) as flower:
         return [measure(case, app, flower, database) for case in CASES]
 
 
