@@ -7,7 +7,6 @@ import signal
 import sys
 import traceback
 from contextlib import suppress
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import BotOverstayedError, DefinitiveError, InvalidInputError, RunCancelledError
@@ -134,12 +133,17 @@ def stops_greenlet(error: BaseException) -> bool:
 
 
 def _raised_by_signal_handler(error: BaseException) -> bool:
-    """Recognise a handler by its argument, the frame it interrupted. Some uninstall themselves before raising."""
-    for (outer, _), (inner, _) in pairwise(traceback.walk_tb(error.__traceback__)):
-        names, varargs, _, values = inspect.getargvalues(inner)
+    """Recognise a handler by its argument, the frame it interrupted. Some uninstall themselves before raising.
+
+    That need not be the frame just before it in the traceback, because Cython code, such as psycopg's, adds its own.
+    """
+    outer: set[int] = set()
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        names, varargs, _, values = inspect.getargvalues(frame)
         extra = values.get(varargs or "")
-        if any(value is outer for value in (*map(values.get, names), *(extra if isinstance(extra, tuple) else ()))):
+        if any(id(value) in outer for value in (*map(values.get, names), *(extra if isinstance(extra, tuple) else ()))):
             return True
+        outer.add(id(frame))
     return False
 
 
