@@ -33,7 +33,7 @@ from outbox_core.tasks.result_polling import Fetched, Needs, UsualDelay, poller_
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.outgoing import Outgoing, is_made_by_task, send_once
 from outbox_core.tasks.signals.api import Asking, SignalMethods
-from outbox_core.tasks.signals.delivering import find_recipient
+from outbox_core.tasks.signals.delivering import ended_error, find_recipient
 from outbox_core.tasks.signals.routes import reroute, route_key
 from outbox_core.tasks.signals.targets import Signature, target_of
 
@@ -195,8 +195,7 @@ class _Question:
             with suppress(EffectNotFoundError, TransientError):
                 task = find_recipient(self._outbox.store, self._tenant, self._task_id, self._signal_id, None)
                 if task.revoked and not task.has_signal:
-                    how = "been cancelled" if task.was_cancelled else "finished"
-                    raise CallEndedError(f"task {task.task_id} has {how}, so it takes no signals")
+                    raise ended_error(task)
         raise InvalidInputError(f"task {self._task_id} has had another signal with the id {self._signal_id!r}")
 
     def _restore(self, recorded: list[str] | bool | None) -> Answer:  # noqa: FBT001 - a recorded value
@@ -273,8 +272,9 @@ class _Question:
             return ""
         is_entity = not isinstance(self._target, str)
         if not is_entity or ended is None or ended.holds_signal or ended.revoked or ended.is_erased:
-            how = "failed" if ended and ended.is_undone else "ended"
-            how = "been cancelled" if ended and ended.was_cancelled else how
+            how = "ended"
+            if ended and (ended.was_cancelled or ended.is_undone):
+                how = "been cancelled" if ended.was_cancelled else "failed"
             error = CallEndedError(f"task {self._task_id} has {how} without replying")
             # An entity's call is followed only if it has had the signal, which leaves it when it is cancelled.
             error.was_delivered = is_entity or ended is None or ended.has_signal or ended.is_erased

@@ -347,11 +347,16 @@ def _find_in(store: Store, tenant_id: str | None, task_id: str, signal_id: str, 
     return recipient
 
 
+def ended_error(recipient: Recipient) -> CallEndedError:
+    """Return the error for a signal to a task that has ended, or is about to."""
+    how = "been cancelled" if recipient.was_cancelled else "finished"
+    return CallEndedError(f"task {recipient.task_id} has {how}, so it takes no signals")
+
+
 def require_unfinished(recipient: Recipient) -> None:
     """Raise CallEndedError unless a task takes signals."""
     if not recipient.open or recipient.is_ending:
-        how = "been cancelled" if recipient.was_cancelled else "finished"
-        raise CallEndedError(f"task {recipient.task_id} has {how}, so it takes no signals")
+        raise ended_error(recipient)
     if recipient.is_closed:
         raise CallEndedError(f"task {recipient.task_id} has closed its inbox, so it takes no signals")
     if recipient.is_undone:

@@ -93,32 +93,27 @@ def test_an_accepted_change_keeps_both_undos(flows):
     assert service.done == ["charge", "undo refund", "undo charge"]
 
 
-def test_a_renamed_undo_replaces_that_of_a_step_which_is_repeated(flows):
-    service = Service(flows)
-    service.start(with_undos(service, "charge", fails="in the step"))
-    service.release(with_undos(service, "refund"))
-    service.change("retry")
-    service.resume()
-    assert (service.state, service.held_at) == ("suspended", "")
-    service.change("cancel")
-    assert service.done == ["charge", "undo refund"]
-
-
-def test_a_renamed_undo_replaces_that_of_a_call_which_is_repeated(flows):
-    def calling(name):
+@pytest.mark.parametrize("is_call", [False, True], ids=["step", "call"])
+def test_a_renamed_undo_replaces_that_of_a_step_which_is_repeated(flows, is_call):
+    def charging(name):
         def code(step):
             step.add_undo(name, flows.value.si(f"undo {name}"), on_failure=False)
-            step.call("charge", flows.value.si("charge"))
+            if is_call:
+                step.call("charge", flows.value.si("charge"))
+            else:
+                step.run("charge", flows.do, "charge")
             step.wait_for("paid")
 
         return code
 
     service = Service(flows)
     flows.broken.add("charge")
-    service.start(calling("charge"))
+    service.start(charging("charge"))
     flows.broken.clear()
-    service.release(calling("refund"))
+    service.release(charging("refund"))
     service.change("retry")
+    service.resume()
+    assert (service.state, service.held_at) == ("suspended", "")
     service.change("cancel")
     assert service.done == ["charge", "undo refund"]
 
