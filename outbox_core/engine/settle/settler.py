@@ -36,8 +36,8 @@ class Settler:
     """The loops that store a worker's outcomes.
 
     The first loop pauses between writes, so that several outcomes share one. It does not pause if other work waits for
-    an outcome (E50). The second loop writes the outcomes that are large or have failed alone, so that they delay no
-    others (E59).
+    an outcome (E50). The second loop writes the outcomes that are large, have failed alone or have piled up behind a
+    locked key, so that they delay no others (E59).
     """
 
     def __init__(self, held: HeldJobs, runtime: EngineRuntime, pool: Pool) -> None:

@@ -2,6 +2,7 @@
 
 A group that fails is split, and its parts are tried in turn with new writes. A write that fails alone waits with its
 own backoff. Writes that conflict over the same keys share a backoff, so hundreds of them cost one attempt at a time.
+When those keys are free again, the thread for retries also writes that backlog, so that new writes do not wait for it.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ import math
 import threading
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
+from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from outbox_core.engine.model.work_kind import MAX_GROUP_BYTES
 from outbox_core.errors import OutboxError, TooLargeForCacheError, TransientError, WriteConflictError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
     from outbox_core.common.system import Clock
     from outbox_core.engine.model.work_kind import WorkKind
@@ -32,6 +34,9 @@ _RETRY_GAP_S = 0.05
 
 _PARTS_S = 0.1
 """New writes get a turn after the parts of failed groups have taken this long."""
+
+_SHORT_BACKLOG = 20
+"""If at most this many writes have waited for the same keys, they continue together with the new writes."""
 
 _OUTAGE_ERRORS = 3
 """This many errors in a row suggest an outage. Halving a group with one faulty write causes at most two in a row."""
@@ -70,12 +75,14 @@ class Write(Generic[_T]):
 
 @dataclass(eq=False, slots=True)
 class _Backoff(Generic[_T]):
-    """Writes that wait for the same cause. They are tried one at a time, and all continue once one has succeeded."""
+    """Writes that wait for the same cause. They are tried one at a time, and in groups once one has succeeded."""
 
     cause: Hashable
     writes: deque[Write[_T]] = field(default_factory=deque)
     delay_s: float = 0.0
     due_at: float = -math.inf
+    count: int = 1
+    """The most writes in its next attempt."""
 
 
 class WriteQueue(Generic[_T]):
@@ -143,7 +150,7 @@ class WriteQueue(Generic[_T]):
         return max(0.0, self._outage_until - self._clock.monotonic()) if self._parts else math.inf
 
     def write_single(self) -> float:
-        """Try one write that is large or has failed alone. Returns the seconds until the next is due."""
+        """Try one write that is large or has failed alone, or part of a backlog. Returns the seconds until the next."""
         now = self._clock.monotonic()
         with self._lock:
             self._retry_at = {work: at for work, at in self._retry_at.items() if at > now}
@@ -152,8 +159,8 @@ class WriteQueue(Generic[_T]):
             if not due:
                 return min(due_at.values(), default=math.inf) - now
             backoff = min(due, key=lambda one: (one.writes[0].is_large, one.due_at))
-            write = self._take_first(backoff)
-        self._try([write], backoff)
+            group = self._take_first(backoff)
+        self._try(group, backoff)
         return 0.0
 
     def write_all(self) -> None:
@@ -170,6 +177,10 @@ class WriteQueue(Generic[_T]):
         """Yield every group, and then the first write of each backoff, once for each cause."""
         tried: set[Hashable] = set()
         while True:
+            with self._lock:
+                for backoff in self._idle_backoffs():
+                    if backoff.count > 1:
+                        self._dissolve(backoff)
             self._group_new()
             if group := self._take_part(math.inf, -math.inf):
                 yield group, None
@@ -179,9 +190,9 @@ class WriteQueue(Generic[_T]):
                 if not untried:
                     return
                 backoff = min(untried, key=lambda one: one.due_at)
-                write = self._take_first(backoff)
+                group = self._take_first(backoff)
             tried.add(backoff.cause)
-            yield [write], backoff
+            yield group, backoff
 
     def _try(self, group: list[Write[_T]], backoff: _Backoff[_T] | None = None) -> OutboxError | None:
         """Write a group, and return the store's error if that fails. Any other error is raised."""
@@ -243,16 +254,22 @@ class WriteQueue(Generic[_T]):
     def _due_at(self, backoff: _Backoff[_T]) -> float:
         return max(backoff.due_at, self._outage_until, self._retry_at.get(backoff.writes[0].work, -math.inf))
 
-    def _take_first(self, backoff: _Backoff[_T]) -> Write[_T]:
-        self._in_progress.add(backoff.writes[0])
-        return backoff.writes[0]
+    def _take_first(self, backoff: _Backoff[_T]) -> list[Write[_T]]:
+        """Return the writes of a backoff's next attempt. They stay in it until they have succeeded."""
+        sizes = accumulate(write.size_bytes for write in islice(backoff.writes, backoff.count))
+        group = list(islice(backoff.writes, max(1, sum(size <= MAX_GROUP_BYTES for size in sizes))))
+        self._in_progress.update(group)
+        return group
+
+    def _dissolve(self, backoff: _Backoff[_T]) -> None:
+        self._new += self._backoffs.pop(backoff.cause).writes
 
     def _backoff(self, cause: Hashable) -> _Backoff[_T]:
         return self._backoffs.setdefault(cause, _Backoff(cause))
 
     # The result of an attempt
 
-    def _note_written(self, group: Collection[Write[_T]], backoff: _Backoff[_T] | None) -> None:
+    def _note_written(self, group: Sequence[Write[_T]], backoff: _Backoff[_T] | None) -> None:
         with self._lock:
             self._errors_in_a_row = 0
             self._outage_until = -math.inf
@@ -260,13 +277,16 @@ class WriteQueue(Generic[_T]):
             for write in group:
                 del self._unwritten[write]
             if backoff is not None:
-                backoff.writes.popleft()
-                self._new += self._backoffs.pop(backoff.cause).writes
+                for _write in group:
+                    backoff.writes.popleft()
+                backoff.count, backoff.delay_s, backoff.due_at = group[0].max_count, 0.0, self._clock.monotonic()
+                if len(backoff.writes) <= _SHORT_BACKLOG:
+                    self._dissolve(backoff)
 
     def _note_failed(
         self, group: list[Write[_T]], backoff: _Backoff[_T] | None, error: BaseException, used_s: float
     ) -> None:
-        """Split a failed group or, if it is a single write, make it wait in a backoff."""
+        """Split a failed group, or halve it if it is in a backoff. Make a single write wait in a backoff."""
         now = self._clock.monotonic()
         is_conflict = isinstance(error, WriteConflictError)
         with self._lock:
@@ -276,8 +296,15 @@ class WriteQueue(Generic[_T]):
                 write.had_conflict |= is_conflict
             if _may_be_outage(error):
                 self._note_possible_outage(error)
+            if backoff is not None:
+                backoff.count = max(1, len(group) // 2)
             if len(group) > 1:
-                self._parts += _split(group)
+                if backoff is None:
+                    self._parts += _split(group)
+                elif is_conflict:  # Other workers are probably writing their backlogs of the same keys.
+                    backoff.due_at = now + min(_MAX_BACKOFF_S, max(_FIRST_BACKOFF_S, used_s))
+                else:
+                    self._dissolve(backoff)
                 return
             (write,) = group
             if backoff is not None:

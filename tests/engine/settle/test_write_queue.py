@@ -107,6 +107,43 @@ def test_writes_that_wait_for_one_key_share_their_retries(store):
     assert (len(store.stored), len(store.attempts)) == (601, 7)
 
 
+def free_backlog(store, count, **fields):
+    """Let writes wait for a key, and then store the first of them."""
+    store.add(range(count), error=WriteConflictError, keys=("held",), **fields)
+    store.run_for(5)
+    store.errors.clear()
+    store.clock.advance(timedelta(seconds=2))
+    store.queue.write_single()
+    store.attempts.clear()
+
+
+def test_a_long_backlog_is_left_to_the_other_thread_in_bounded_groups(store):
+    free_backlog(store, 301, size_bytes=MAX_GROUP_BYTES // 50)
+    store.add(["bystander"], name="other")
+    store.queue.write_groups()
+    assert store.attempts == [["bystander"]]
+    store.run_for(0.1)
+    assert (list(map(len, store.attempts[1:])), len(store.queue)) == ([50] * 6, 0)
+
+
+@pytest.mark.parametrize("error", [WriteConflictError, TooLargeForCacheError, TransientError])
+@pytest.mark.parametrize("faulty", [50, 150, 299])
+def test_a_faulty_write_does_not_hold_the_rest_of_its_backlog(store, error, faulty):
+    free_backlog(store, 300)
+    store.errors[faulty] = error
+    store.run_for(5)
+    assert sorted(store.stored) == [item for item in range(300) if item != faulty]
+    assert len(store.attempts) < 70
+
+
+def test_writing_all_includes_a_backlog(store):
+    free_backlog(store, 300)
+    store.errors[150] = WriteConflictError
+    with pytest.raises(WriteConflictError):
+        store.queue.write_all()
+    assert store.queue.idle_items() == [150]
+
+
 def test_a_write_with_trouble_of_its_own_does_not_hold_those_with_its_key(store):
     store.add(["locked"], error=WriteConflictError, keys=("key",))
     store.run_for(10)
