@@ -78,11 +78,16 @@ class _Backoff(Generic[_T]):
     """Writes that wait for the same cause. They are tried one at a time, and in groups once one has succeeded."""
 
     cause: Hashable
+    due_at: float
     writes: deque[Write[_T]] = field(default_factory=deque)
     delay_s: float = 0.0
-    due_at: float = -math.inf
     count: int = 1
     """The most writes in its next attempt."""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether its next attempt is of a large write or a group. Those take turns, after any single small write."""
+        return self.count > 1 or self.writes[0].is_large
 
 
 class WriteQueue(Generic[_T]):
@@ -158,7 +163,7 @@ class WriteQueue(Generic[_T]):
             due = [backoff for backoff, at in due_at.items() if at <= now]
             if not due:
                 return min(due_at.values(), default=math.inf) - now
-            backoff = min(due, key=lambda one: (one.writes[0].is_large, one.due_at))
+            backoff = min(due, key=lambda one: (one.is_slow, one.due_at))
             group = self._take_first(backoff)
         self._try(group, backoff)
         return 0.0
@@ -265,7 +270,7 @@ class WriteQueue(Generic[_T]):
         self._new += self._backoffs.pop(backoff.cause).writes
 
     def _backoff(self, cause: Hashable) -> _Backoff[_T]:
-        return self._backoffs.setdefault(cause, _Backoff(cause))
+        return self._backoffs.setdefault(cause, _Backoff(cause, self._clock.monotonic()))
 
     # The result of an attempt
 

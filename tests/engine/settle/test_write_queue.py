@@ -136,6 +136,16 @@ def test_a_faulty_write_does_not_hold_the_rest_of_its_backlog(store, error, faul
     assert len(store.attempts) < 70
 
 
+def test_a_backlog_and_large_writes_take_turns(store):
+    free_backlog(store, 301)
+    for name in ("first", "second"):
+        store.add([name], size_bytes=MAX_GROUP_BYTES + 1)
+        store.queue.write_groups()
+        store.queue.write_single()
+        store.queue.write_single()
+    assert list(map(len, store.attempts)) == [100, 1, 100, 1]
+
+
 def test_writing_all_includes_a_backlog(store):
     free_backlog(store, 300)
     store.errors[150] = WriteConflictError
