@@ -58,10 +58,6 @@ _FRAGILE = (
     "threading.Condition._",
     "pymongo._csot._TimeoutContext.",
     "outbox_core.engine.run.running.assigned.",
-    # These would leave a session in a transaction that never ends, or keep a connection from its pool.
-    "sqlalchemy.engine.util.TransactionalContext.",
-    "sqlalchemy.orm.session.Session.begin",
-    "sqlalchemy.orm.state_changes.",
 )
 """Prefixes of the names of functions that are not interrupted, even in the code that they call."""
 

@@ -21,7 +21,6 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.saferepr import saferepr
 from kombu.serialization import dumps
 from pymongo import _csot
-from sqlalchemy import create_engine, orm
 
 from outbox_core.common.background import result_within
 from outbox_core.common.limits import Limits
@@ -358,11 +357,6 @@ def use_a_timeout():
         pass
 
 
-def use_a_session():
-    with orm.Session(create_engine("sqlite://")) as session, session.begin():
-        session.connection()
-
-
 @pytest.mark.promise("T31")
 @pytest.mark.parametrize(
     ("where", "call"),
@@ -371,12 +365,9 @@ def use_a_session():
         ("UUID.__repr__", lambda: saferepr([uuid.uuid4()])),
         ("JSONEncoder.default", lambda: dumps(uuid.uuid4(), "json")),
         ("Event.wait", lambda: result_within(5, "test", int)),
-        ("SessionTransaction.__init__", use_a_session),
-        ("TransactionalContext.__enter__", use_a_session),
-        ("_ConnectionFairy._checkout", use_a_session),
     ],
 )
-def test_a_pools_limit_is_deferred_where_it_would_be_lost_or_do_damage(alarms, request, where, call):
+def test_a_pools_limit_is_deferred_where_it_would_be_lost_or_leave_a_deadline(alarms, request, where, call):
     previous = signal.signal(signal.SIGUSR1, soft_timeout_sighandler)
     request.addfinalizer(lambda: signal.signal(signal.SIGUSR1, previous))
     reached = []

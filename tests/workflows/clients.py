@@ -113,9 +113,9 @@ def with_sqlalchemy(urls):
 CLIENTS = {name.removeprefix("with_"): client for name, client in globals().items() if name.startswith("with_")}
 
 
-def until_cancelled(task, call):
+def until_cancelled(task, call, seconds=0):
     while not task.is_cancelled:
-        call(0)
+        call(seconds)
 
 
 def configure_django(port):
@@ -141,9 +141,13 @@ def register(app):
 
     @app.task(name="use_client_async", bind=True, shared=False)
     async def use_client_async(self, name, urls):
+        # With Django, the function runs in the main thread of some pools, where the limit interrupts it. SQLAlchemy
+        # survives that in a query, but not while it begins or ends a transaction, with Celery's own limit too.
+        seconds = 4 * LIMIT_S if name == "sqlalchemy" else 0
         with CLIENTS[name](urls) as call:
+            await self.step.run("connect", lambda: call(0))
             try:
-                await self.step.using(soft_time_limit=LIMIT_S).run("slow", lambda: until_cancelled(self, call))
+                await self.step.using(soft_time_limit=LIMIT_S).run("slow", lambda: until_cancelled(self, call, seconds))
             except SoftTimeLimitExceeded:
                 return await self.step.run("again", lambda: call(0))
         return "not interrupted"

@@ -78,16 +78,16 @@ class _Backoff(Generic[_T]):
     """Writes that wait for the same cause. They are tried one at a time, and in groups once one has succeeded."""
 
     cause: Hashable
-    due_at: float
     writes: deque[Write[_T]] = field(default_factory=deque)
     delay_s: float = 0.0
+    due_at: float = -math.inf
     count: int = 1
     """The most writes in its next attempt."""
 
     @property
-    def is_slow(self) -> bool:
-        """Whether its next attempt is of a large write or a group. Those take turns, after any single small write."""
-        return self.count > 1 or self.writes[0].is_large
+    def is_free(self) -> bool:
+        """Whether its cause seems to be over, so that it holds a backlog that can be written in groups."""
+        return self.count > 1
 
 
 class WriteQueue(Generic[_T]):
@@ -109,6 +109,8 @@ class WriteQueue(Generic[_T]):
         self._parts: list[list[Write[_T]]] = []
         self._backoffs: dict[Hashable, _Backoff[_T]] = {}
         self._retry_at: dict[WorkKind, float] = {}
+        self._was_free = False
+        """Whether `write_single` has last tried a backlog."""
         self._errors_in_a_row = 0
         self._outage_until = -math.inf
         self._warned_at = -math.inf
@@ -163,7 +165,9 @@ class WriteQueue(Generic[_T]):
             due = [backoff for backoff, at in due_at.items() if at <= now]
             if not due:
                 return min(due_at.values(), default=math.inf) - now
-            backoff = min(due, key=lambda one: (one.is_slow, one.due_at))
+            # Backlogs get every second turn, so that they neither starve the other writes nor are starved by them.
+            backoff = min(due, key=lambda one: (one.is_free == self._was_free, one.writes[0].is_large, one.due_at))
+            self._was_free = backoff.is_free
             group = self._take_first(backoff)
         self._try(group, backoff)
         return 0.0
@@ -184,7 +188,7 @@ class WriteQueue(Generic[_T]):
         while True:
             with self._lock:
                 for backoff in self._idle_backoffs():
-                    if backoff.count > 1:
+                    if backoff.is_free:
                         self._dissolve(backoff)
             self._group_new()
             if group := self._take_part(math.inf, -math.inf):
@@ -270,7 +274,7 @@ class WriteQueue(Generic[_T]):
         self._new += self._backoffs.pop(backoff.cause).writes
 
     def _backoff(self, cause: Hashable) -> _Backoff[_T]:
-        return self._backoffs.setdefault(cause, _Backoff(cause, self._clock.monotonic()))
+        return self._backoffs.setdefault(cause, _Backoff(cause))
 
     # The result of an attempt
 

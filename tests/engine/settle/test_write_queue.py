@@ -146,6 +146,17 @@ def test_a_backlog_and_large_writes_take_turns(store):
     assert list(map(len, store.attempts)) == [100, 1, 100, 1]
 
 
+def test_a_backlog_does_not_wait_for_keys_that_are_still_locked(store):
+    store.add(range(300), error=WriteConflictError, keys=("held",))
+    for number in range(60):
+        store.add([f"locked {number}"], error=WriteConflictError, keys=(f"key {number}",))
+    store.run_for(10)
+    for item in range(300):
+        del store.errors[item]
+    store.run_for(4)
+    assert sorted(store.stored) == list(range(300))
+
+
 def test_writing_all_includes_a_backlog(store):
     free_backlog(store, 300)
     store.errors[150] = WriteConflictError
