@@ -141,11 +141,13 @@ def register(app):
 
     @app.task(name="use_client_async", bind=True, shared=False)
     async def use_client_async(self, name, urls):
-        # With Django, the function runs in the main thread of some pools, where the limit interrupts it. SQLAlchemy
-        # survives that in a query, but not while it begins or ends a transaction, with Celery's own limit too.
-        seconds = 4 * LIMIT_S if name == "sqlalchemy" else 0
         with CLIENTS[name](urls) as call:
-            await self.step.run("connect", lambda: call(0))
+            seconds = 0
+            # With Django, some pools run the function in their main thread, where the limit interrupts it. SQLAlchemy's
+            # session survives that only during a query, as on plain Celery, so the limit must end during one.
+            if name == "sqlalchemy":
+                await self.step.run("connect", lambda: call(0))
+                seconds = 4 * LIMIT_S
             try:
                 await self.step.using(soft_time_limit=LIMIT_S).run("slow", lambda: until_cancelled(self, call, seconds))
             except SoftTimeLimitExceeded:

@@ -128,7 +128,7 @@ class Leases:
             self._held.mark_shutdown()
         self._held.report_unused()
         releases = self._held.releases
-        return min(releases.write_groups(), releases.write_single())
+        return min(releases.write_groups(), releases.write_delayed())
 
 
 class Recovery:

@@ -54,8 +54,8 @@ class Settler:
         held.writer.time_limit = self._time_limit
         held.writer.start_reading = start_reading
         self.loop = Loop("storing outcomes", self.step)
-        self._singles = Loop("storing large and delayed outcomes", self.step_singles, on_demand=True)
-        self.loops = [self.loop, self._singles]
+        self._delayed = Loop("storing large and delayed outcomes", self.step_delayed, on_demand=True)
+        self.loops = [self.loop, self._delayed]
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Queue a job's outcome, schedule its write, and return its settlement if it has one. Never blocks."""
@@ -121,13 +121,13 @@ class Settler:
             self._continue_at = self._runtime.clock.monotonic() + wait_s
         finally:
             self._note_stored_crashes()
-            if self._held.outcomes.has_singles:
-                self._singles.wake()
+            if self._held.outcomes.has_delayed:
+                self._delayed.wake()
         return 0.0
 
-    def step_singles(self) -> float:
-        """Write one large or delayed outcome if it is time, and return the seconds until the next step."""
-        wait_s = self._held.outcomes.write_single()
+    def step_delayed(self) -> float:
+        """Make one attempt at the large or delayed outcomes if it is due, and return the seconds until the next."""
+        wait_s = self._held.outcomes.write_delayed()
         self._note_stored_crashes()
         if self._held.outcomes.new:  # They may have waited for the same keys.
             self.write_soon()

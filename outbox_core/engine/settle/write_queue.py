@@ -12,7 +12,7 @@ import math
 import threading
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
-from itertools import accumulate, islice
+from itertools import islice
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from outbox_core.engine.model.work_kind import MAX_GROUP_BYTES
@@ -81,19 +81,19 @@ class _Backoff(Generic[_T]):
     writes: deque[Write[_T]] = field(default_factory=deque)
     delay_s: float = 0.0
     due_at: float = -math.inf
-    count: int = 1
+    group_size: int = 1
     """The most writes in its next attempt."""
 
     @property
-    def is_free(self) -> bool:
-        """Whether its cause seems to be over, so that it holds a backlog that can be written in groups."""
-        return self.count > 1
+    def is_backlog(self) -> bool:
+        """Whether its cause seems to be over, so that its writes are tried in groups."""
+        return self.group_size > 1
 
 
 class WriteQueue(Generic[_T]):
     """A queue that retries each write until it has succeeded. Thread-safe.
 
-    A worker calls `write_groups` and `write_single` from separate threads, so that neither a large write nor a retry
+    A worker calls `write_groups` and `write_delayed` from separate threads, so that neither a large write nor a retry
     delays a new one. `write_all` does the work of both.
     """
 
@@ -109,8 +109,8 @@ class WriteQueue(Generic[_T]):
         self._parts: list[list[Write[_T]]] = []
         self._backoffs: dict[Hashable, _Backoff[_T]] = {}
         self._retry_at: dict[WorkKind, float] = {}
-        self._was_free = False
-        """Whether `write_single` has last tried a backlog."""
+        self._tried_backlog = False
+        """Whether the latest attempt of `write_delayed` was at a backlog."""
         self._errors_in_a_row = 0
         self._outage_until = -math.inf
         self._warned_at = -math.inf
@@ -124,8 +124,8 @@ class WriteQueue(Generic[_T]):
         return len(self._new)
 
     @property
-    def has_singles(self) -> bool:
-        """Whether `write_single` has anything to do, now or later."""
+    def has_delayed(self) -> bool:
+        """Whether `write_delayed` has anything to do, now or later."""
         return bool(self._backoffs)
 
     def writes(self) -> list[Write[_T]]:
@@ -156,8 +156,11 @@ class WriteQueue(Generic[_T]):
             self._try(group)
         return max(0.0, self._outage_until - self._clock.monotonic()) if self._parts else math.inf
 
-    def write_single(self) -> float:
-        """Try one write that is large or has failed alone, or part of a backlog. Returns the seconds until the next."""
+    def write_delayed(self) -> float:
+        """Try one write that is large or has failed alone, or one group of a backlog.
+
+        Returns the seconds until another attempt is due.
+        """
         now = self._clock.monotonic()
         with self._lock:
             self._retry_at = {work: at for work, at in self._retry_at.items() if at > now}
@@ -166,8 +169,10 @@ class WriteQueue(Generic[_T]):
             if not due:
                 return min(due_at.values(), default=math.inf) - now
             # Backlogs get every second turn, so that they neither starve the other writes nor are starved by them.
-            backoff = min(due, key=lambda one: (one.is_free == self._was_free, one.writes[0].is_large, one.due_at))
-            self._was_free = backoff.is_free
+            backoff = min(
+                due, key=lambda one: (one.is_backlog == self._tried_backlog, one.writes[0].is_large, one.due_at)
+            )
+            self._tried_backlog = backoff.is_backlog
             group = self._take_first(backoff)
         self._try(group, backoff)
         return 0.0
@@ -183,12 +188,15 @@ class WriteQueue(Generic[_T]):
             raise failure
 
     def _each_once(self) -> Iterator[tuple[list[Write[_T]], _Backoff[_T] | None]]:
-        """Yield every group, and then the first write of each backoff, once for each cause."""
+        """Yield every group, and then the first write of each backoff, once for each cause.
+
+        A backlog is grouped with the new writes, because no other thread will write it.
+        """
         tried: set[Hashable] = set()
         while True:
             with self._lock:
                 for backoff in self._idle_backoffs():
-                    if backoff.is_free:
+                    if backoff.is_backlog:
                         self._dissolve(backoff)
             self._group_new()
             if group := self._take_part(math.inf, -math.inf):
@@ -228,7 +236,11 @@ class WriteQueue(Generic[_T]):
                 else:
                     by_share[write.shares].append(write)
             for writes in by_share.values():
-                self._parts += _bounded_groups(writes)
+                writes.sort(key=lambda one: one.size_bytes)
+                while writes:
+                    group = _first_group(writes, writes[0].max_count)
+                    self._parts.append(group)
+                    del writes[: len(group)]
 
     def _unless_waiting(self, writes: Iterable[Write[_T]]) -> list[Write[_T]]:
         """Move the writes whose keys are known to be locked to the backoff of those keys, and return the others."""
@@ -265,8 +277,7 @@ class WriteQueue(Generic[_T]):
 
     def _take_first(self, backoff: _Backoff[_T]) -> list[Write[_T]]:
         """Return the writes of a backoff's next attempt. They stay in it until they have succeeded."""
-        sizes = accumulate(write.size_bytes for write in islice(backoff.writes, backoff.count))
-        group = list(islice(backoff.writes, max(1, sum(size <= MAX_GROUP_BYTES for size in sizes))))
+        group = _first_group(backoff.writes, backoff.group_size)
         self._in_progress.update(group)
         return group
 
@@ -288,15 +299,19 @@ class WriteQueue(Generic[_T]):
             if backoff is not None:
                 for _write in group:
                     backoff.writes.popleft()
-                backoff.count, backoff.delay_s, backoff.due_at = group[0].max_count, 0.0, self._clock.monotonic()
+                backoff.group_size = group[0].max_count
+                backoff.delay_s, backoff.due_at = 0.0, self._clock.monotonic()
                 if len(backoff.writes) <= _SHORT_BACKLOG:
                     self._dissolve(backoff)
 
     def _note_failed(
         self, group: list[Write[_T]], backoff: _Backoff[_T] | None, error: BaseException, used_s: float
     ) -> None:
-        """Split a failed group, or halve it if it is in a backoff. Make a single write wait in a backoff."""
-        now = self._clock.monotonic()
+        """Decide how the writes of a failed attempt continue.
+
+        A single write waits in a backoff, and a group of new writes is split. A backlog continues in smaller groups
+        after a conflict. After any other error it joins the new writes, where splitting finds the faulty write.
+        """
         is_conflict = isinstance(error, WriteConflictError)
         with self._lock:
             self._in_progress.difference_update(group)
@@ -306,25 +321,28 @@ class WriteQueue(Generic[_T]):
             if _may_be_outage(error):
                 self._note_possible_outage(error)
             if backoff is not None:
-                backoff.count = max(1, len(group) // 2)
-            if len(group) > 1:
-                if backoff is None:
-                    self._parts += _split(group)
-                elif is_conflict:  # Other workers are probably writing their backlogs of the same keys.
-                    backoff.due_at = now + min(_MAX_BACKOFF_S, max(_FIRST_BACKOFF_S, used_s))
-                else:
-                    self._dissolve(backoff)
-                return
-            (write,) = group
-            if backoff is not None:
-                self._retry_at[write.work] = now + _RETRY_GAP_S
-                self._leave(backoff)
-            waiting = self._backoff(write.shared_cause if is_conflict else write)
-            waiting.writes.append(write)
-            earlier_s = backoff.delay_s if backoff else 0.0
-            # A slow attempt is followed by a long gap, in which the lease can be renewed.
-            waiting.delay_s = min(_MAX_BACKOFF_S, max(_FIRST_BACKOFF_S, 2 * earlier_s, waiting.delay_s, used_s))
-            waiting.due_at = now + waiting.delay_s
+                backoff.group_size = max(1, len(group) // 2)
+            if len(group) == 1:
+                self._delay(group[0], backoff, error, used_s)
+            elif backoff is None:
+                self._parts += _split(group)
+            elif is_conflict:  # Other workers are probably writing their backlogs of the same keys.
+                backoff.due_at = self._clock.monotonic() + _bounded_delay(used_s)
+            else:
+                self._dissolve(backoff)
+
+    def _delay(self, write: Write[_T], backoff: _Backoff[_T] | None, error: BaseException, used_s: float) -> None:
+        """Move a write that has failed alone to the end of the backoff for its error."""
+        now = self._clock.monotonic()
+        if backoff is not None:
+            self._retry_at[write.work] = now + _RETRY_GAP_S
+            self._leave(backoff)
+        waiting = self._backoff(write.shared_cause if isinstance(error, WriteConflictError) else write)
+        waiting.writes.append(write)
+        earlier_s = backoff.delay_s if backoff else 0.0
+        # A slow attempt is followed by a long gap, in which the lease can be renewed.
+        waiting.delay_s = _bounded_delay(max(2 * earlier_s, waiting.delay_s, used_s))
+        waiting.due_at = now + waiting.delay_s
         if waiting.delay_s >= _MAX_BACKOFF_S:
             self._warn(f"{self._activity} of {write.work.bot_id} in tenant {write.work.tenant_id}", error)
 
@@ -351,17 +369,20 @@ def _may_be_outage(error: BaseException) -> bool:
     return isinstance(error, TransientError) and not isinstance(error, WriteConflictError | TooLargeForCacheError)
 
 
-def _bounded_groups(writes: Iterable[Write[_T]]) -> list[list[Write[_T]]]:
-    """Divide writes into groups within the bounds of bytes and count. The smallest writes come first."""
-    groups: list[list[Write[_T]]] = []
+def _bounded_delay(seconds: float) -> float:
+    return min(_MAX_BACKOFF_S, max(_FIRST_BACKOFF_S, seconds))
+
+
+def _first_group(writes: Iterable[Write[_T]], max_count: int) -> list[Write[_T]]:
+    """Return as many of the first writes as the bounds of bytes and count allow, and at least one."""
+    group: list[Write[_T]] = []
     size_bytes = 0
-    for write in sorted(writes, key=lambda one: one.size_bytes):
+    for write in islice(writes, max_count):
         size_bytes += write.size_bytes
-        if not groups or size_bytes > MAX_GROUP_BYTES or len(groups[-1]) >= write.max_count:
-            groups.append([])
-            size_bytes = write.size_bytes
-        groups[-1].append(write)
-    return groups
+        if group and size_bytes > MAX_GROUP_BYTES:
+            break
+        group.append(write)
+    return group
 
 
 def _split(group: Sequence[Write[_T]]) -> list[list[Write[_T]]]:

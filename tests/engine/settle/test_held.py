@@ -289,6 +289,6 @@ def test_a_write_that_fails_is_repeated_and_then_announces_the_free_permits(harn
     settler.step()
     assert harness.hints.sent == []
     harness.advance(timedelta(seconds=2))
-    settler.step_singles()
+    settler.step_delayed()
     assert worker.rows("state") == ["done"]
     assert [hint[1] for hint in harness.hints.sent] == [ACME]

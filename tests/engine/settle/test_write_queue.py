@@ -40,7 +40,7 @@ class Store:
     def run_for(self, seconds):
         end = self.clock.monotonic() + seconds
         while (left_s := end - self.clock.monotonic()) > 0:
-            wait_s = min(self.queue.write_groups(), self.queue.write_single(), left_s)
+            wait_s = min(self.queue.write_groups(), self.queue.write_delayed(), left_s)
             self.clock.advance(timedelta(seconds=wait_s, microseconds=1))
 
 
@@ -67,7 +67,7 @@ def test_a_large_write_is_left_to_the_other_thread(store):
     store.add(["small"])
     store.queue.write_groups()
     assert store.stored == ["small"]
-    store.queue.write_single()
+    store.queue.write_delayed()
     assert store.stored == ["small", "large"]
 
 
@@ -113,7 +113,7 @@ def free_backlog(store, count, **fields):
     store.run_for(5)
     store.errors.clear()
     store.clock.advance(timedelta(seconds=2))
-    store.queue.write_single()
+    store.queue.write_delayed()
     store.attempts.clear()
 
 
@@ -141,8 +141,8 @@ def test_a_backlog_and_large_writes_take_turns(store):
     for name in ("first", "second"):
         store.add([name], size_bytes=MAX_GROUP_BYTES + 1)
         store.queue.write_groups()
-        store.queue.write_single()
-        store.queue.write_single()
+        store.queue.write_delayed()
+        store.queue.write_delayed()
     assert list(map(len, store.attempts)) == [100, 1, 100, 1]
 
 
