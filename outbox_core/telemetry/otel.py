@@ -182,8 +182,8 @@ class OtelSpans(Spans):
             attributes["messaging.batch.message_count"] = len(job.members)
         is_root = starts_own_trace(effect)
         links = _links(member.effect.trace for member in (job.members if is_root else job.members[1:]))
-        parent = _context_of(effect.trace) or contexts.Context()
-        return self._start(f"outbox run {name}", SpanKind.CONSUMER, attributes, None if is_root else parent, links)
+        parent = None if is_root else _context_of(effect.trace)
+        return self._start(f"outbox run {name}", SpanKind.CONSUMER, attributes, parent, links)
 
     def step(
         self, job: TracedJob, name: str, step: StoredStep, signal: Signal | None = None, *, is_root: bool = False

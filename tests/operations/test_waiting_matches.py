@@ -163,6 +163,14 @@ def test_a_cancellation_reaches_the_calls_that_were_made_after_its_count(mail):
     assert len(ids(outbox, state="cancelled")) == counted.settled == 3
 
 
+def test_a_cancellation_without_a_count_reaches_the_calls_that_were_made_after_it_began(mail):
+    mail.match()
+    mail.outbox.runtime.clock.sleep(0.02)
+    began_at = mail.outbox.store.maintenance.now()
+    mail.make_calls()
+    assert mail.outbox.find_tasks(name="invite").change("cancel", **WHO, as_of=began_at).settled == 3
+
+
 @pytest.mark.long_variants
 @pytest.mark.parametrize(("name", "stored"), [("other", "other"), ("celery", "")])
 def test_its_call_stays_in_the_queue_to_which_it_was_moved(mail, name, stored):

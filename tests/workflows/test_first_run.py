@@ -1,5 +1,6 @@
 """Which resumed runs may leave out their wait, and which loops are stopped."""
 
+import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
@@ -120,6 +121,23 @@ def test_a_run_may_go_past_a_sleep_that_is_over(service, kit, then):
 )
 def test_other_runs_are_still_held(service, kit, first, second):
     assert resumed(service, kit, first, second) == ("suspended", "workflow-changed")
+
+
+def test_a_step_that_is_renamed_in_a_branch_does_not_run_again_after_a_sleep(timed, kit):
+    service = Service(timed, is_async=True)
+
+    async def first(step):
+        await service.do(step, "charge")
+        await step.sleep("trial", 10)
+
+    async def second(step):
+        await asyncio.gather(service.do(step, "charge card"), service.do(step, "bill"))
+
+    service.start(first)
+    service.release(second)
+    with pytest.warns(OutboxWarning, match="workflow-changed"):
+        kit.run_for(20)
+    assert (service.state, service.done) == ("suspended", ["charge"])
 
 
 def test_a_sleep_that_is_not_over_holds_the_run_until_it_is(service, kit):

@@ -287,6 +287,17 @@ def test_the_end_waits_for_an_open_call_and_raises_its_error(order, is_replaced,
     assert order.done == ([] if is_broken else ["a", "next"][: 1 + is_replaced])
 
 
+def test_the_end_does_not_raise_an_error_that_the_workflow_has_caught(order):
+    def code(step):
+        try:
+            return step.start("job", order.job("a")).get()
+        except OSError:
+            return "caught"
+
+    order.broken.add("a")
+    assert (order.run(code), order.state) == ("caught", "succeeded")
+
+
 def test_the_end_does_not_wait_for_a_revoked_call_which_then_does_nothing(order):
     def code(step):
         done, waiting = step.start("job", order.quick("a")), step.start("job", order.job("b", 600))

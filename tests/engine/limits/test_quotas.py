@@ -4,6 +4,7 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
+from threading import Thread
 
 import pytest
 from celery import chord, group
@@ -136,10 +137,16 @@ def test_a_coroutine_holds_the_limit_of_its_tenant(app, api, kit):
     assert api.times() == [30]
 
 
-def test_a_thread_of_a_task_holds_the_limit_of_its_tenant(app, api, kit):
+@pytest.mark.parametrize("in_pool", [True, False])
+def test_a_thread_of_a_task_holds_the_limit_of_its_tenant(app, api, kit, in_pool):
     def run(self):
-        with ThreadPoolExecutor() as threads:
-            threads.submit(self.hold_limit, 30).result()
+        if in_pool:
+            with ThreadPoolExecutor() as threads:
+                threads.submit(self.hold_limit, 30).result()
+        else:
+            thread = Thread(target=self.hold_limit, args=[30])
+            thread.start()
+            thread.join()
 
     limit = Limit("api", concurrency=1, per_tenant=True)
     app.task(name="first", bind=True, limit=limit)(run).apply_async(tenant="acme")
