@@ -34,7 +34,7 @@ def test_the_query_is_cancelled(tmp_path, mongo_server, postgres, pool):
         with (shop.folder / "tasks.py").open("a") as module:
             module.write("from tests.worker import slow_queries\nslow_queries.register(app)\n")
         slow_queries.register(shop.app)
-        shop.worker("-P", pool, "-c", "1")  # One process, so that it must survive each interruption.
+        shop.worker("-P", pool, "-c", "1")  # Each task then runs in the process that was interrupted before.
         start("query", time_limit=2)
         await_cancellation()
         start("batch")

@@ -126,7 +126,7 @@ class Settler:
         return 0.0
 
     def step_delayed(self) -> float:
-        """Make one attempt at the large or delayed outcomes if it is due, and return the seconds until the next."""
+        """Try one write of large or delayed outcomes if it is due, and return the seconds until the next step."""
         wait_s = self._held.outcomes.write_delayed()
         self._note_stored_crashes()
         if self._held.outcomes.new:  # They may have waited for the same keys.

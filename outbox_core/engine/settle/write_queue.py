@@ -110,7 +110,7 @@ class WriteQueue(Generic[_T]):
         self._backoffs: dict[Hashable, _Backoff[_T]] = {}
         self._retry_at: dict[WorkKind, float] = {}
         self._tried_backlog = False
-        """Whether the latest attempt of `write_delayed` was at a backlog."""
+        """Whether the writes that `write_delayed` has tried most recently were part of a backlog."""
         self._errors_in_a_row = 0
         self._outage_until = -math.inf
         self._warned_at = -math.inf
