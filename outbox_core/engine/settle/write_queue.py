@@ -236,11 +236,7 @@ class WriteQueue(Generic[_T]):
                 else:
                     by_share[write.shares].append(write)
             for writes in by_share.values():
-                writes.sort(key=lambda one: one.size_bytes)
-                while writes:
-                    group = _first_group(writes, writes[0].max_count)
-                    self._parts.append(group)
-                    del writes[: len(group)]
+                self._parts += _groups(writes)
 
     def _unless_waiting(self, writes: Iterable[Write[_T]]) -> list[Write[_T]]:
         """Move the writes whose keys are known to be locked to the backoff of those keys, and return the others."""
@@ -313,49 +309,53 @@ class WriteQueue(Generic[_T]):
         after a conflict. After any other error it joins the new writes, where splitting finds the faulty write.
         """
         is_conflict = isinstance(error, WriteConflictError)
+        first, delay_s = group[0], 0.0
         with self._lock:
             self._in_progress.difference_update(group)
             for write in group:
                 write.failures += 1
                 write.had_conflict |= is_conflict
             if _may_be_outage(error):
-                self._note_possible_outage(error)
+                self._note_possible_outage()
             if backoff is not None:
                 backoff.group_size = max(1, len(group) // 2)
             if len(group) == 1:
-                self._delay(group[0], backoff, error, used_s)
+                delay_s = self._delay(first, backoff, first.shared_cause if is_conflict else first, used_s)
             elif backoff is None:
                 self._parts += _split(group)
             elif is_conflict:  # Other workers are probably writing their backlogs of the same keys.
                 backoff.due_at = self._clock.monotonic() + _bounded_delay(used_s)
             else:
                 self._dissolve(backoff)
+        # A log handler can block, so the lock is released first.
+        if _may_be_outage(error):
+            self._warn(self._activity, error)
+        elif delay_s >= _MAX_BACKOFF_S:
+            self._warn(f"{self._activity} of {first.work.bot_id} in tenant {first.work.tenant_id}", error)
 
-    def _delay(self, write: Write[_T], backoff: _Backoff[_T] | None, error: BaseException, used_s: float) -> None:
-        """Move a write that has failed alone to the end of the backoff for its error."""
+    def _delay(self, write: Write[_T], backoff: _Backoff[_T] | None, cause: Hashable, used_s: float) -> float:
+        """Move a write that has failed alone to the end of the backoff for `cause`, and return that backoff's delay."""
         now = self._clock.monotonic()
         if backoff is not None:
             self._retry_at[write.work] = now + _RETRY_GAP_S
             self._leave(backoff)
-        waiting = self._backoff(write.shared_cause if isinstance(error, WriteConflictError) else write)
+        waiting = self._backoff(cause)
         waiting.writes.append(write)
         earlier_s = backoff.delay_s if backoff else 0.0
         # A slow attempt is followed by a long gap, in which the lease can be renewed.
         waiting.delay_s = _bounded_delay(max(2 * earlier_s, waiting.delay_s, used_s))
         waiting.due_at = now + waiting.delay_s
-        if waiting.delay_s >= _MAX_BACKOFF_S:
-            self._warn(f"{self._activity} of {write.work.bot_id} in tenant {write.work.tenant_id}", error)
+        return waiting.delay_s
 
     def _leave(self, backoff: _Backoff[_T]) -> None:
         backoff.writes.popleft()
         if not backoff.writes:
             del self._backoffs[backoff.cause]
 
-    def _note_possible_outage(self, error: BaseException) -> None:
+    def _note_possible_outage(self) -> None:
         self._errors_in_a_row += 1
         if self._errors_in_a_row >= _OUTAGE_ERRORS:
             self._outage_until = self._clock.monotonic() + _OUTAGE_GAP_S
-        self._warn(self._activity, error)
 
     def _warn(self, what: str, error: BaseException) -> None:
         now = self._clock.monotonic()
@@ -370,7 +370,15 @@ def _may_be_outage(error: BaseException) -> bool:
 
 
 def _bounded_delay(seconds: float) -> float:
+    """Return the nearest delay between the first and the longest backoff."""
     return min(_MAX_BACKOFF_S, max(_FIRST_BACKOFF_S, seconds))
+
+
+def _groups(writes: Iterable[Write[_T]]) -> Iterator[list[Write[_T]]]:
+    """Divide writes into groups within the bounds of bytes and count, with the smallest writes first."""
+    left = deque(sorted(writes, key=lambda one: one.size_bytes))
+    while left:
+        yield [left.popleft() for _write in _first_group(left, left[0].max_count)]
 
 
 def _first_group(writes: Iterable[Write[_T]], max_count: int) -> list[Write[_T]]:

@@ -1,6 +1,8 @@
 """How writes are grouped, split and retried, with a store that fails where a test says so."""
 
+import logging
 import math
+import threading
 from datetime import timedelta
 
 import pytest
@@ -195,6 +197,26 @@ def test_an_outage_causes_few_attempts_and_everything_is_written_soon_after_it(s
     store.errors.clear()
     store.run_for(1)
     assert sorted(store.stored) == list(range(200))
+
+
+@pytest.mark.parametrize(
+    ("error", "what"), [(TransientError, "storing"), (WriteConflictError, "storing of task in tenant acme")]
+)
+def test_a_write_can_be_added_while_a_log_handler_blocks(store, monkeypatch, error, what):
+    seen = []
+
+    class SlowHandler(logging.Handler):
+        def emit(self, record):
+            adding = threading.Thread(target=store.add, args=(["new"],))
+            adding.start()
+            adding.join(5)
+            seen.append((record.getMessage(), adding.is_alive()))
+
+    monkeypatch.setattr(logging.getLogger("outbox.dispatcher"), "handlers", [SlowHandler()])
+    store.add(["faulty"], error=error)
+    store.run_for(10)
+    assert seen == [(f"{what} failed and will be retried: placed by a test", False)]
+    assert store.stored == ["new"]
 
 
 def test_writing_all_stops_at_an_outage_but_not_at_a_conflict(store):
