@@ -24,7 +24,7 @@ from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.sending.calls import RANK
 from outbox_core.tasks.sending.given_ids import generating_ids
 from outbox_core.tasks.serialization import decode_message, decode_outline
-from outbox_core.tasks.sql.rows import decode_row, texts_about
+from outbox_core.tasks.sql.rows import decode_row, text_of_call
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.store.effects.administered import MongoAdministeredEffects
 from outbox_core.tasks.store.results import MongoResults
@@ -105,7 +105,7 @@ def _waiting_payloads(app: Any, text: str) -> list[str]:
 
 
 def _unrelayed(app: Any, result_id: str) -> Any:
-    for payload in _waiting_payloads(app, texts_about(result_id, None)[0]):
+    for payload in _waiting_payloads(app, text_of_call(result_id, None)):
         calls = decode_row(payload, timedelta(0))
         for call in calls if isinstance(calls, list) else ():
             if call.task_id == result_id:

@@ -2,6 +2,7 @@
 
 import time
 from contextlib import closing, contextmanager, suppress
+from unittest.mock import patch
 
 import psycopg
 import pytest
@@ -248,6 +249,19 @@ def test_a_lookup_reads_only_its_own_rows(flows, connection, admin):
         asked = [("t299", None), ("t299", "default"), ("t299", "other"), ("missing", None)]
         found = [admin.execute(lookup, [texts_about(*one)]).fetchone()[0] for one in asked]
         assert (found, sum(admin.execute(read).fetchone()) - before) == ([True, True, False, False], 2)
+
+
+def test_a_direct_signal_looks_for_its_call_and_for_earlier_signals_in_one_query(flows):
+    def order(self):
+        return self.step.receive("payment", "paid").value
+
+    started = flows.flow(order).delay()
+    flows.work()
+    outbox = flows.app.outbox
+    with patch.object(outbox, "_rows_wait", wraps=outbox._rows_wait) as lookup:
+        outbox.signal(started.id, "paid", 17)
+    flows.work()
+    assert (lookup.call_count, started.get(5)) == (1, 17)
 
 
 def test_signals_to_an_entity_follow_one_that_waits_for_the_relay_and_hold_back_its_timeout(flows, connection):
