@@ -106,8 +106,9 @@ class Broker:
         )
 
     def close(self) -> None:
-        """Close the idle connections without waiting for the broker, and stop probing it."""
+        """Close each connection once it is idle, without waiting for the broker, and stop probing it."""
         self.deadline.close()
+        self._max_idle = 0
         self._close_idle()
 
     def ping(self, connection: Any) -> None:
@@ -185,10 +186,9 @@ class Broker:
         return None
 
     def _keep(self, connection: Any) -> None:
-        if len(self._idle) < self._max_idle:
-            self._idle.append(connection)
-        else:
-            connection.collect()
+        self._idle.append(connection)  # It is added before the check, so that a concurrent `close` cannot miss it.
+        if len(self._idle) > self._max_idle and (surplus := self._take()) is not None:
+            surplus.collect()
 
     def _close_idle(self) -> None:
         while (connection := self._take()) is not None:

@@ -14,7 +14,7 @@ from kombu.exceptions import OperationalError
 from redis import Redis
 
 from outbox_core.errors import UnreachableError
-from outbox_core.tasks.sending.broker import _VERIFIED_S
+from outbox_core.tasks.sending.broker import _VERIFIED_S, broker_of
 from outbox_core.worker.celery.broker import waiting_in
 from tests.acceptance.processes import stopped
 from tests.cluster.proxy import Proxy, ProxyThread
@@ -104,6 +104,16 @@ def test_the_reply_queue_is_declared_after_the_broker_has_closed_the_connections
     time.sleep(_VERIFIED_S)
     shop.add.delay(1, 2)
     assert stored(shop, "add") == 2
+
+
+def test_a_connection_that_is_in_use_when_the_outbox_closes_is_closed_afterwards(prepare):
+    app = prepare().app
+
+    def close_outbox(connection, _wait):
+        app.outbox.close()
+        return connection
+
+    assert not broker_of(app).call(close_outbox).connected
 
 
 @pytest.mark.parametrize(("rabbit", "pool"), [*((False, pool) for pool in POOLS), (True, "prefork"), (True, "gevent")])
