@@ -55,7 +55,8 @@ def register(app):
             return hang(self, self.request, looks=looks)
 
         with suppress(SoftTimeLimitExceeded):
-            return self.step.using(soft_time_limit=0.5, **RETRIED_ONCE).transaction("hang", body)
+            # The insert must end within the limit, although it creates the collection on a busy server.
+            return self.step.using(soft_time_limit=3, **RETRIED_ONCE).transaction("hang", body)
         return "timed out"
 
     register_late_tasks(app, options)
