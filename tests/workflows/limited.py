@@ -55,7 +55,7 @@ def register(app):
             return hang(self, self.request, looks=looks)
 
         with suppress(SoftTimeLimitExceeded):
-            # The insert must end within the limit, although it creates the collection on a busy server.
+            # The limit leaves time for the insert, which is slow on a busy server because it creates the collection.
             return self.step.using(soft_time_limit=3, **RETRIED_ONCE).transaction("hang", body)
         return "timed out"
 

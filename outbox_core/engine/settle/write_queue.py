@@ -309,13 +309,14 @@ class WriteQueue(Generic[_T]):
         after a conflict. After any other error it joins the new writes, where splitting finds the faulty write.
         """
         is_conflict = isinstance(error, WriteConflictError)
+        may_be_outage = _may_be_outage(error)
         first, delay_s = group[0], 0.0
         with self._lock:
             self._in_progress.difference_update(group)
             for write in group:
                 write.failures += 1
                 write.had_conflict |= is_conflict
-            if _may_be_outage(error):
+            if may_be_outage:
                 self._note_possible_outage()
             if backoff is not None:
                 backoff.group_size = max(1, len(group) // 2)
@@ -328,7 +329,7 @@ class WriteQueue(Generic[_T]):
             else:
                 self._dissolve(backoff)
         # A log handler can block, so the lock is released first.
-        if _may_be_outage(error):
+        if may_be_outage:
             self._warn(self._activity, error)
         elif delay_s >= _MAX_BACKOFF_S:
             self._warn(f"{self._activity} of {first.work.bot_id} in tenant {first.work.tenant_id}", error)
@@ -378,7 +379,10 @@ def _groups(writes: Iterable[Write[_T]]) -> Iterator[list[Write[_T]]]:
     """Divide writes into groups within the bounds of bytes and count, with the smallest writes first."""
     left = deque(sorted(writes, key=lambda one: one.size_bytes))
     while left:
-        yield [left.popleft() for _write in _first_group(left, left[0].max_count)]
+        group = _first_group(left, left[0].max_count)
+        for _write in group:
+            left.popleft()
+        yield group
 
 
 def _first_group(writes: Iterable[Write[_T]], max_count: int) -> list[Write[_T]]:

@@ -108,7 +108,7 @@ class Broker:
     def close(self) -> None:
         """Close each connection once it is idle, without waiting for the broker, and stop probing it."""
         self.deadline.close()
-        self._max_idle = 0
+        self._max_idle = 0  # A connection that is still in use is then closed by `_keep`.
         self._close_idle()
 
     def ping(self, connection: Any) -> None:
@@ -186,6 +186,7 @@ class Broker:
         return None
 
     def _keep(self, connection: Any) -> None:
+        """Make a connection idle, and close one if more than the limit are idle."""
         self._idle.append(connection)  # It is added before the check, so that a concurrent `close` cannot miss it.
         if len(self._idle) > self._max_idle and (surplus := self._take()) is not None:
             surplus.collect()
