@@ -154,7 +154,7 @@ chaos-network: $(READY)
 	@$(BIN)/python -m tests.chaos.silence $(if $(FAULTS),--faults $(FAULTS)) $(if $(BROKERS),--brokers $(BROKERS)) \
 		$(if $(POOL),--pool $(POOL)) $(if $(EVENTS),-E) $(if $(RESULTS),--results $(RESULTS))
 
-# The published figures, in one run of about 45 minutes on an idle machine. Peers and results go to .bench.
+# The published figures, in one run of about 50 minutes on an idle machine. Peers and results go to .bench.
 # CASES=fleet,sql selects cases, ALL=1 adds those that are not published, and ROUNDS=3 repeats each measurement.
 BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES)) $(if $(ALL),--all) $(if $(ROUNDS),--pairs $(ROUNDS))
 
